@@ -23,6 +23,10 @@ const SAVING_SHARE_MIN: usize = 8;
 const SEGMENT_SHARE: usize = 32;
 /// Unused bytes that do not trigger compaction, in addition to half of the store.
 const SLACK_BYTES: usize = 16 << 10;
+/// In a full pool, a store or a segment is worth compacting if its dead space exceeds its size divided by this.
+const FULL_POOL_DEAD_SHARE: usize = 8;
+/// One compaction in a full pool moves about this many bytes of records at most. That is more than any segment holds.
+const FULL_POOL_MOVED_BYTES_MAX: usize = 1 << 20;
 
 /// A block of at most 16 KiB of records, to which no more are added.
 #[derive(Debug, Clone, Copy)]
@@ -260,10 +264,53 @@ impl BlockStore {
 
     /// Returns whether the block is more than half dead, or keeps a filled segment that is.
     pub(super) fn is_sparse(&self, block: &ClosedBlock) -> bool {
-        let is_filled = |index| self.end.is_none_or(|(last, _)| last != index);
+        let is_half_dead = |link: &Link| (link.occupied as usize) < link.segment.bytes() / 2;
         let mut pieces = self.pieces(block, 0..block.occupied_bytes());
-        block.live < block.used / 2
-            || pieces.any(|(index, link, _)| is_filled(index) && (link.occupied as usize) < link.segment.bytes() / 2)
+        block.live < block.used / 2 || pieces.any(|(index, link, _)| self.is_filled(index) && is_half_dead(link))
+    }
+
+    /// Returns the indices of those of the store's `blocks` that are worth rewriting in a full pool.
+    ///
+    /// Only an empty segment frees memory, and little is free for the copies. The blocks are therefore grouped by
+    /// segment, and the sparsest segment comes first.
+    pub(super) fn blocks_to_rewrite_in_full_pool<'a>(
+        &self,
+        blocks: impl Iterator<Item = (u32, &'a ClosedBlock)> + Clone,
+    ) -> Vec<u32> {
+        let is_wasteful = |size: usize, live: usize| live + size / FULL_POOL_DEAD_SHARE < size;
+        if !is_wasteful(self.used, self.live + SLACK_BYTES) && !is_wasteful(self.held, self.occupied + SLACK_BYTES) {
+            return Vec::new();
+        }
+
+        // A compressed block counts with the share of its records that is live.
+        let mut live_by_link = vec![0; self.links.index_end() as usize];
+        for (_, block) in blocks.clone() {
+            for (index, _, range) in self.pieces(block, 0..block.occupied_bytes()) {
+                live_by_link[index as usize] += range.len() * usize::from(block.live) / usize::from(block.used);
+            }
+        }
+
+        let sort_key_if_sparse = |(index, link, _): (u32, &Link, Range<usize>)| {
+            let (size, live) = (link.segment.bytes(), live_by_link[index as usize]);
+            (self.is_filled(index) && is_wasteful(size, live)).then_some((live * 100 / size, index))
+        };
+        let mut victims = Vec::from_iter(blocks.filter_map(|(index, block)| {
+            let sparsest = self.pieces(block, 0..block.occupied_bytes()).filter_map(sort_key_if_sparse).min()?;
+            Some((sparsest, index, block.live))
+        }));
+        victims.sort_unstable();
+
+        let mut moved = 0;
+        let within_limit = victims.into_iter().map_while(|(_, index, live)| {
+            moved += usize::from(live);
+            (moved <= FULL_POOL_MOVED_BYTES_MAX).then_some(index)
+        });
+        within_limit.collect()
+    }
+
+    /// Returns whether no more blocks are added to the segment of link `index`.
+    fn is_filled(&self, index: u32) -> bool {
+        self.end.is_none_or(|(last, _)| last != index)
     }
 
     /// Frees all blocks. Later blocks still get new serial numbers.

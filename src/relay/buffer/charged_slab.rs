@@ -91,8 +91,7 @@ impl<T> ChargedSlab<T> {
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &T)> + Clone {
         (0..self.index_end()).filter_map(|index| Some((index, self.get(index)?)))
     }
 

@@ -219,6 +219,35 @@ fn scattered_survivors_release_the_memory_of_a_full_pool_to_new_events() {
     }
 }
 
+/// Returns the fewest events that a session keeps long after it has filled the pool, if it cycles through `epochs`.
+fn fewest_events_in_full_pool(random: usize, epochs: u64) -> usize {
+    let mut session = Session::new(16 * CHUNK_BYTES);
+    let mut counts = Vec::new();
+    for number in 0..24_000 {
+        while session.admit(number % epochs, random, usize::MAX).is_err() {
+            assert!(session.buffer.trim_lowest(&mut session.pool, EVENT_BYTES) > 0);
+        }
+        counts.push(session.buffer.len());
+    }
+
+    session.pool.check_invariants();
+    session.read_all();
+    *counts[16_000..].iter().min().unwrap()
+}
+
+#[test]
+fn interleaved_epochs_keep_most_of_the_events_that_fit_in_a_full_pool() {
+    for random in [TYPICAL, EVENT_BYTES] {
+        let fitting = fewest_events_in_full_pool(random, 1);
+
+        for epochs in [2, 3] {
+            let kept = fewest_events_in_full_pool(random, epochs);
+            // Without compaction in a full pool, it keeps at most half.
+            assert!(kept > fitting * 2 / 3, "{random} random bytes, {epochs} epochs: {kept} of {fitting} events");
+        }
+    }
+}
+
 #[test]
 fn repeated_reads_of_the_newest_events_decompress_them_once() {
     let session = Session::with_events(5000, TYPICAL);

@@ -235,13 +235,15 @@ impl SessionBuffer {
         }
     }
 
-    /// Evicts the lowest events until `bytes` bytes are freed or none is left. Returns the number evicted.
+    /// Evicts the lowest events until `bytes` bytes are freed or none is left, and then compacts the others. Returns
+    /// the number evicted.
     pub(crate) fn trim_lowest(&mut self, pool: &mut SegmentPool, bytes: usize) -> usize {
         let held = self.held_bytes();
         let mut evicted = 0;
         while held.saturating_sub(self.held_bytes()) < bytes && self.evict_lowest_event(pool) {
             evicted += 1;
         }
+        self.log.compact_in_full_pool(pool, self.table.entries_mut());
         evicted
     }
 

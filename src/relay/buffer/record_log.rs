@@ -10,7 +10,8 @@
 //! uncompressed block of its own.
 //!
 //! Records are removed in any order, and a block without live records is freed at once. While more than half of the
-//! store is dead, each step of *compaction* appends the live records of one sparse block again.
+//! store is dead, each step of *compaction* appends the live records of one sparse block again. In a full
+//! pool, dead space displaces events, so the sparsest segments are compacted as soon as an eighth is dead.
 //!
 //! Invariants, after each public call:
 //! - The tail is empty unless it has a live record, and then it has a [`Block::Tail`].
@@ -86,7 +87,11 @@ impl RecordLog {
 
         let block = match self.tail_index {
             Some(index) if self.tail.len() + bytes <= self.tail.capacity() => index,
-            _ => self.reserve_tail(pool, bytes)?,
+            _ => match self.reserve_tail(pool, bytes) {
+                // A pause gives up the tail. Evictions free segments long before they free memory for a new tail.
+                Err(PoolFull) if self.next_pause > 0 => return self.append_as_block(pool, &header, raw),
+                reserved => reserved?,
+            },
         };
         let at = self.tail.len() as u16;
         self.tail.extend_from_slice(&header);
@@ -258,6 +263,18 @@ impl RecordLog {
         }
     }
 
+    /// Frees dead space after a full pool has forced evictions. The copies need the memory that those have freed.
+    #[cold]
+    pub(super) fn compact_in_full_pool(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) {
+        let closed = self.blocks.iter().filter_map(|(index, block)| match block {
+            Block::Closed(block) => Some((index, block)),
+            Block::Tail | Block::Spread(_) => None,
+        });
+        let victims = self.store.blocks_to_rewrite_in_full_pool(closed);
+        let _retried_after_the_next_evictions =
+            victims.into_iter().try_for_each(|index| self.rewrite_block(pool, entries, index));
+    }
+
     /// Packs the store's segment `index`, and the spread record of that index, if any. Returns whether more follow.
     pub(super) fn pack_segment(&mut self, pool: &mut SegmentPool, index: u32) -> bool {
         if let Some(Block::Spread(segments)) = self.blocks.get_mut(index) {
@@ -266,18 +283,24 @@ impl RecordLog {
         self.store.pack_segment(pool, index) || (self.spread > 0 && index + 1 < self.blocks.index_end())
     }
 
-    /// Appends the live records of the next sparse block again, which frees that block.
+    /// Rewrites the next sparse block, if it finds one.
     #[cold]
     fn rewrite_sparse_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry]) -> Result<(), PoolFull> {
         let victim = (0..EXAMINED_BLOCKS_MAX).find_map(|_| {
             let index = self.next_examined;
             self.next_examined = if index + 1 < self.blocks.index_end() { index + 1 } else { 0 };
             match self.blocks.get(index)? {
-                Block::Closed(block) if self.store.is_sparse(block) => Some((index, block)),
+                Block::Closed(block) if self.store.is_sparse(block) => Some(index),
                 _ => None,
             }
         });
-        let Some((index, block)) = victim else { return Ok(()) };
+        victim.map_or(Ok(()), |index| self.rewrite_block(pool, entries, index))
+    }
+
+    /// Appends the live records of the closed block `index` again, which frees that block.
+    #[cold]
+    fn rewrite_block(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], index: u32) -> Result<(), PoolFull> {
+        let Some(Block::Closed(block)) = self.blocks.get(index) else { return Ok(()) };
 
         let mut records = Vec::new();
         self.store.copy_records(pool, block, &mut records);
