@@ -48,7 +48,7 @@ pub(super) struct RecordLog {
     next_pause: u32,
     /// The block at which the search for a sparse one continues.
     next_examined: u32,
-    /// Bytes of the segments of spread records.
+    /// Bytes of the segments of spread records, and of the lists of those segments.
     spread: usize,
     blocks: ChargedSlab<Block>,
     store: BlockStore,
@@ -171,10 +171,9 @@ impl RecordLog {
             Block::Tail => self.empty_tail(),
             Block::Closed(_) => {}
             Block::Spread(segments) => {
-                for segment in segments {
-                    self.spread -= segment.bytes();
-                    pool.put(segment);
-                }
+                self.spread -= spread_record_bytes(&segments);
+                pool.release(size_of_val(&*segments));
+                segments.into_iter().for_each(|segment| pool.put(segment));
             }
         }
     }
@@ -336,7 +335,11 @@ impl RecordLog {
             segments.push(segment);
             rest = remaining;
         }
-        self.spread += segments.iter().map(Segment::bytes).sum::<usize>();
+        if pool.charge(size_of_val(segments.as_slice())).is_err() {
+            segments.into_iter().for_each(|segment| pool.put(segment));
+            return Err(PoolFull);
+        }
+        self.spread += spread_record_bytes(&segments);
         Ok(RecordLocation { block: self.blocks.insert(Block::Spread(segments.into_boxed_slice())), at: 0 })
     }
 
@@ -356,7 +359,7 @@ impl RecordLog {
                 Block::Tail => assert_eq!((tail.replace(index), live), (None, self.tail_live as usize)),
                 Block::Closed(block) => closed.push((block, live)),
                 Block::Spread(segments) => {
-                    let (len, bytes) = (live - HEADER_BYTES, segments.iter().map(Segment::bytes).sum::<usize>());
+                    let (len, bytes) = (live - HEADER_BYTES, spread_record_bytes(segments));
                     assert!(bytes >= len && bytes < len * 4 / 3 + 1024, "{len} bytes spread over {bytes}");
                     spread += bytes;
                 }
@@ -366,6 +369,11 @@ impl RecordLog {
         assert!(self.tail.is_empty() == tail.is_none() && self.tail.capacity() <= TAIL_BYTES);
         self.store.check_invariants(closed.into_iter());
     }
+}
+
+/// Returns the memory of a spread record: its segments and the list of them.
+fn spread_record_bytes(segments: &[Segment]) -> usize {
+    segments.iter().map(Segment::bytes).sum::<usize>() + size_of_val(segments)
 }
 
 /// Returns the segment size for the last `left` bytes of a spread record: the smallest that fits if it wastes less than
@@ -381,6 +389,26 @@ fn size_class_for_remaining_bytes(left: usize) -> SegmentClass {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::segment_pool::PoolBudget;
+
+    #[test]
+    fn a_spread_record_is_charged_for_its_list_of_segments() {
+        let raw = vec![0; 3 * CHUNK_BYTES];
+        let mut log = RecordLog::default();
+        let mut pool = SegmentPool::new(PoolBudget::new(1 << 20));
+        log.append(&mut pool, 0, &raw).unwrap();
+
+        let table_bytes = log.blocks.charged_bytes();
+        let needed = table_bytes + raw.len() + 3 * size_of::<Segment>();
+        assert_eq!((log.held_bytes(), pool.held_bytes()), (needed, needed));
+        log.clear(&mut pool);
+        assert_eq!(pool.held_bytes(), 0);
+
+        // If only the list does not fit, the segments go back to the pool.
+        let mut pool = SegmentPool::new(PoolBudget::new(needed - 1));
+        assert_eq!(log.append(&mut pool, 0, &raw), Err(PoolFull));
+        assert_eq!((log.held_bytes(), pool.held_bytes()), (table_bytes, table_bytes));
+    }
 
     #[test]
     fn multi_segment_record_wastes_little_space() {
