@@ -50,6 +50,7 @@ use capacity::SnapshotSize;
 /// Arrival numbers above this are refused, so that counting on from them cannot overflow.
 const ARRIVAL_MAX: u64 = 1 << 62;
 const INVALID_ARRIVALS: &str = "a session header in the snapshot has invalid arrival numbers";
+const INVALID_BLOCKS: &str = "a session header in the snapshot has invalid block indices";
 
 /// The line that lets the next process resume the cursors of this one and its predecessors.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -281,7 +282,9 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
         let block_starts = head.member("blocks").into_iter().flat_map(|starts| starts.elements());
-        let block_starts: Vec<usize> = block_starts.filter_map(|start| start.text.parse().ok()).collect();
+        let block_starts: Option<Vec<usize>> = block_starts.map(|start| start.text.parse().ok()).collect();
+        let block_starts = block_starts.filter(|starts| starts.is_sorted_by(|a, b| a < b));
+        let block_starts = block_starts.ok_or_else(|| invalid_data(INVALID_BLOCKS))?;
 
         let mut events = 0;
         let mut text_bytes = 0;
@@ -389,5 +392,13 @@ mod tests {
     fn a_snapshot_with_an_out_of_range_evicted_arrival_is_refused() {
         let session = format!("{{\"session\":\"s\",\"marks\":{{\"evicted_arrival\":{}}}}}\n\n", ARRIVAL_MAX + 1);
         assert_eq!(read_error_message(&session), INVALID_ARRIVALS);
+    }
+
+    #[test]
+    fn a_snapshot_with_malformed_block_indices_is_refused() {
+        for blocks in [r#"[0,"8"]"#, "[-1]", "[0.5]", "[null]", "[8,0]", "[0,8,8]"] {
+            let session = format!("{{\"session\":\"s\",\"blocks\":{blocks}}}\n\n");
+            assert_eq!(read_error_message(&session), INVALID_BLOCKS, "{blocks}");
+        }
     }
 }
