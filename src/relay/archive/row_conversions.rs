@@ -17,17 +17,9 @@ pub(super) fn from_database_position(placement @ (epoch, seq): SortPosition) -> 
 pub(super) fn to_scan_item(place: IndexEntry, text: StoredText<'_>) -> ScanItem<'_> {
     match text {
         StoredText::Intact(raw, outline) => {
-            let placement = from_database_position(place.placement);
-            let outline = Outline::unpack(outline);
-            let position = if place.is_sequenced { placement } else { None };
-            ScanItem::Event(StoredEvent {
-                position,
-                placement,
-                arrival: place.arrival,
-                outline,
-                raw,
-                read_bytes: raw.len(),
-            })
+            let key = to_buffer_key(place.key());
+            let position = if place.is_sequenced { key.sort_position() } else { None };
+            ScanItem::Event(StoredEvent::new(key, position, Outline::unpack(outline), raw))
         }
         StoredText::Erased => ScanItem::Skipped(to_buffer_key(place.key()), 1),
         StoredText::Damaged => ScanItem::Damaged(to_buffer_key(place.key())),

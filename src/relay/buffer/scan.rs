@@ -26,7 +26,12 @@ pub(crate) struct StoredEvent<'a> {
     pub(crate) read_bytes: usize,
 }
 
-impl StoredEvent<'_> {
+impl<'a> StoredEvent<'a> {
+    /// Creates an event for which the store has read only `raw`.
+    pub(crate) fn new(key: EventSortKey, position: Option<Position>, outline: Outline, raw: &'a [u8]) -> Self {
+        Self { position, placement: key.placement, arrival: key.arrival, outline, raw, read_bytes: raw.len() }
+    }
+
     pub(crate) fn sort_key(&self) -> EventSortKey {
         EventSortKey { placement: self.placement, arrival: self.arrival }
     }

@@ -18,15 +18,7 @@ pub(crate) struct CopiedEvent {
 
 impl CopiedEvent {
     pub(crate) fn as_stored_event(&self) -> StoredEvent<'_> {
-        let Self { key, position, outline, .. } = *self;
-        StoredEvent {
-            position,
-            placement: key.sort_position(),
-            arrival: key.arrival(),
-            outline,
-            raw: &self.raw,
-            read_bytes: self.raw.len(),
-        }
+        StoredEvent::new(self.key, self.position, self.outline, &self.raw)
     }
 }
 
