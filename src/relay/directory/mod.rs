@@ -13,6 +13,7 @@
 //! Invariants: both name maps, the occupied slots and the recency lists contain the same sessions, and none of them has
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
+mod defragmentation;
 pub(crate) mod forgotten_events;
 mod principal_sessions;
 mod recency;
@@ -40,10 +41,6 @@ use crate::relay::questions::snapshot::SavedQuestions;
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
 /// counts, with the spare capacity of growing tables.
 const SESSION_BYTES: usize = 2 * (size_of::<Option<Session>>() + 2 * size_of::<(Arc<str>, SessionId)>() + 40) + 16;
-/// In a fragmented pool, an eviction packs one segment for each of this many bytes that it frees, up to the maximum.
-/// One pass over all segments then takes a small part of the evictions that would empty the pool.
-const FREED_BYTES_PER_PACKED_SEGMENT: usize = 32;
-const PACKED_SEGMENTS_MAX: usize = 1024;
 
 /// Identifies a session on this core. The id of an evicted session never matches a later session in the same slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -440,25 +437,10 @@ impl Directory {
         let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
         if self.pool.is_fragmented() {
-            self.defragment((evicted.bytes / FREED_BYTES_PER_PACKED_SEGMENT).min(PACKED_SEGMENTS_MAX));
+            self.defragment(evicted.bytes);
         }
         self.tombstones.insert_new(&mut self.pool, session.name, marks);
         Some(evicted)
-    }
-
-    /// Packs the next `count` segments of the sessions. Sessions share chunks, so without this, a few old sessions could
-    /// keep all chunks in use and leave no memory for the tails and indexes of new ones.
-    #[cold]
-    fn defragment(&mut self, count: usize) {
-        for _ in 0..count {
-            let (slot, index) = self.next_packed;
-            let session = self.slots.get_mut(slot).and_then(Option::as_mut);
-            self.next_packed = if session.is_some_and(|session| session.buffer.pack_segment(&mut self.pool, index)) {
-                (slot, index + 1)
-            } else {
-                ((slot + 1) % self.slots.len(), 0)
-            };
-        }
     }
 
     /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether
