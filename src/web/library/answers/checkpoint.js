@@ -21,16 +21,16 @@ import { checkMessages } from "./message-import.js";
  * @property {true} [incomplete] Whether messages were lost before the first save.
  * @property {number} [offlineAt] When the server of the last turn was last answering without the relay, in Unix milliseconds.
  * @property {string} [savedRun] The latest turn whose own server has saved all of its answer.
- * @property {EventKey & {ids: string[]}} [removal] The newest event that has removed or replaced messages, and the ids of
- * the latest removed messages. The relay may lose that event before a stopped turn's last save.
+ * @property {{id: string, epoch: number}[]} [superseded] The latest messages that were removed, edited or answered again,
+ * each with the epoch of the turn that did so. The relay may lose that turn before a stopped turn's last save.
  */
 
 /** Milliseconds of silence after which a turn without an end is no longer expected to store events. */
 const LATE_EVENTS_MS = 300_000;
 /** @internal Milliseconds after which a server that has not renewed `offlineAt` counts as dead. */
 export const OFFLINE_LEASE_MS = 10_000;
-/** Maximum ids in `removal`. Older ones are forgotten. */
-const REMOVED_IDS_MAX = 32;
+/** Maximum entries in `superseded`. Older ones are forgotten. */
+const SUPERSEDED_MAX = 32;
 
 /** @internal Returns a record's checkpoint, unless the messages are the application's own. @param {import("./chat-database.js").ChatRecord} record */
 export function checkpointOf({ messages, checkpoint }) {
@@ -60,16 +60,29 @@ export function isAnsweringOffline(checkpoint) {
   return Math.abs(Date.now() - (checkpoint?.offlineAt ?? 0)) < OFFLINE_LEASE_MS;
 }
 
-/** @internal Returns `removal` after the events that the checkpoint lacks. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */
-export function removalAfter(events, checkpoint) {
-  let removal = checkpoint?.removal;
+/** @internal Returns `superseded` after the events that the checkpoint lacks. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */
+export function supersededAfter(events, checkpoint) {
+  let superseded = checkpoint?.superseded;
   for (const event of events) {
     const { parent, removes } = event.data ?? {};
-    const ids = Array.isArray(removes) ? removes : [];
-    if ((parent !== undefined || ids.length) && isAfter(event, checkpoint?.last))
-      removal = { ...keyOf(event), ids: [...(removal?.ids ?? []), ...ids].slice(-REMOVED_IDS_MAX) };
+    const ids = Array.isArray(removes) ? [...removes] : [];
+    if (parent !== undefined) ids.push(event.type === MESSAGE_TYPES.user ? event.subject : parent);
+    if (!ids.length || !isAfter(event, checkpoint?.last)) continue;
+    const { epoch } = keyOf(event);
+    superseded = [...(superseded ?? []), ...ids.map((id) => ({ id, epoch }))].slice(-SUPERSEDED_MAX);
   }
-  return removal;
+  return superseded;
+}
+
+/** @internal Returns whether a later turn has superseded the message that an event stores, continues or answers again. @param {RelayEvent} event @param {Checkpoint} [checkpoint] */
+export function isSuperseded({ epoch = 0, subject, data }, checkpoint) {
+  const ids = [subject, data?.continues, data?.follows];
+  return checkpoint?.superseded?.some((entry) => entry.epoch > epoch && ids.includes(entry.id)) ?? false;
+}
+
+/** @internal Returns the checkpoint's anchor after `last` has moved to the newest of `events`. @param {RelayEvent[]} events @param {Checkpoint} checkpoint */
+export function anchorAfter(events, { anchor, last }) {
+  return anchor && { ...anchor, events: anchor.events + events.filter((event) => isAfter(event, last)).length };
 }
 
 /** @internal Returns the anchor's index, unless an event from there to `last` is missing. @param {RelayEvent[]} events @param {Checkpoint} [checkpoint] */

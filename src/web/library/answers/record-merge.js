@@ -10,8 +10,9 @@ import {
   chooseAnchor,
   guessFirstUnsaved,
   isAfter,
+  isSuperseded,
   keyOf,
-  removalAfter,
+  supersededAfter,
 } from "./checkpoint.js";
 import { ConversationTurn } from "./conversation-turn.js";
 import { cutOffIds } from "./cut-off.js";
@@ -49,9 +50,8 @@ export function mergeRecord(record, relay, ownEvents = []) {
   const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
   const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
   const merged = contentOf(transcript);
-  const { removal } = checkpoint ?? {};
-  const isSuperseded = removal && ownEvents.every((event) => isAfter(removal, keyOf(event)));
-  const content = isSuperseded ? merged : withOvertakenAnswer(merged, ownEvents, turns);
+  const isOwnTurnSuperseded = ownEvents.some((event) => isSuperseded(event, checkpoint));
+  const content = isOwnTurnSuperseded ? merged : withOvertakenAnswer(merged, ownEvents, turns);
   const isTailWhole = isReplayWhole && content === merged;
   if (!checkpoint) keepLongerAnswer(content.messages, saved);
 
@@ -79,7 +79,7 @@ export function mergeRecord(record, relay, ownEvents = []) {
       incomplete: incomplete || undefined,
       offlineAt: keepsOfflineAt ? checkpoint?.offlineAt : undefined,
       savedRun: ownEvents.some(endsAnswer) ? ownRun : checkpoint?.savedRun,
-      removal: removalAfter(events, checkpoint),
+      superseded: supersededAfter(events, checkpoint),
     },
   };
 }
@@ -110,7 +110,7 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents, hasSt
   );
   if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), version)) applied.delete(event);
   const overtaken = overtakenMessages(ownEvents, events, saved, isReplay).filter(
-    (event) => !isAfter(event, checkpoint?.last) && !checkpoint?.removal?.ids.includes(event.subject ?? ""),
+    (event) => !isAfter(event, checkpoint?.last) && !isSuperseded(event, checkpoint),
   );
   const later = turns.map(({ events, state, end }) => ({
     events: events.filter((one) => applied.has(one)),

@@ -78,3 +78,13 @@ test("a drain's timeout ends a request that waits for `load`", async () => {
   const server = new ChatPublisher({ ...backend, store: { load: never, save: never } });
   await Promise.all([assert.rejects(server.answer(newName(), sending(), ok), { status: 503 }), server.drain(0)]);
 });
+
+test("an `onError` that throws leaves no interval that would keep the process alive", async (t) => {
+  const [started, cleared] = [t.mock.method(globalThis, "setInterval"), t.mock.method(globalThis, "clearInterval")];
+  const onError = (/** @type {unknown} */ error) => assert.fail(String(error));
+  const server = new ChatPublisher({ ...backend, store: newStore(), onError });
+  const { done } = await server.answer(newName(), sending(), () => Promise.reject(new Error("no model")));
+  await Promise.allSettled([done]);
+  const ended = new Set(cleared.mock.calls.map((call) => call.arguments[0]));
+  assert.equal(started.mock.calls.filter(({ result }) => !ended.has(result)).length, 0);
+});

@@ -1,6 +1,6 @@
 // Checks answers whose relay loses their turn, or cannot be reached, while they run.
 import assert from "node:assert/strict";
-import { test } from "node:test";
+import { describe, test } from "node:test";
 import { ChatPublisher } from "aep-relay-client/publisher";
 import { backend, endlessAnswer, erase, newStore, publisher, sending, streamOf, textsOf } from "./application.mjs";
 import { calling, saying, startMortalServer, stepOf } from "./steps.mjs";
@@ -63,184 +63,232 @@ const CALLS = "q,output-available,output-available";
 /** @type {ChatRequest} */
 const REGENERATION = { action: { type: "regenerate", id: "q", latest: "q" } };
 
-test("a page that opens before a turn has reconnected to an empty relay does not stop it", async () => {
-  const relay = await startRelay();
-  const proxy = await startProxy(relay.url);
-  const options = { url: proxy.url, timeoutMs: 600_000 };
-  const { id, other, signal, done, finish, saved, relayed } = await beginAnswer(options, relay.url);
-  proxy.isDown = true;
-  await relay.kill();
-  await relay.restart();
-  await other.restore(id);
-  proxy.isDown = false;
-  await until("the turn has reconnected", async () => signal.aborted || (await relayed()) === CALLS);
-  assert.equal(signal.aborted, false);
-  await Promise.all([finish(), done]);
-  assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
-});
-
-test("a page that opens does not stop an answer whose stored events are erased", async () => {
-  const { id, other, signal, done, finish, saved, relayed } = await beginAnswer({ heartbeatMs: 100 });
-  await erase(id);
-  await other.restore(id);
-  assert.equal(signal.aborted, false);
-  await Promise.all([finish(), done]);
-  assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
-});
-
-test("a regeneration is refused while only a running turn's server has its newest call", async () => {
-  const { id, other, signal, done, finish } = await beginAnswer({ heartbeatMs: 100 });
-  await erase(id);
-  assert.match(await ask(other, id, REGENERATION), /has changed/);
-  assert.equal(signal.aborted, false);
-
-  await Promise.all([finish(), done]);
-  assert.equal(await ask(other, id, REGENERATION), CALLS);
-});
-
-test("a new message stops a lost turn, and its prompt has the call that was not saved", async () => {
-  const proxy = await startProxy(backend.url);
-  const { id, other, errors, signal, done, saved, relayed } = await beginAnswer({ url: proxy.url, heartbeatMs: 100 });
-  // The stopped turn's last events are slower than the new message's request.
-  signal.addEventListener("abort", async () => {
-    proxy.losesRequests = true;
-    await sleep(1000);
-    proxy.losesRequests = false;
-    proxy.cut();
-  });
-  await erase(id);
-  assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
-  await done;
-  assert.deepEqual([saved(), await relayed(), errors], [`${CALLS},next,ok`, `${CALLS},next,ok`, []]);
-});
-
-test(
-  "while a turn's server cannot reach the relay, no action is answered without its calls",
-  { concurrency: true },
-  async (t) => {
-    /** @param {boolean} isLost @param {"isDown" | "losesRequests"} fault */
-    const check = async (isLost, fault) => {
-      const proxy = await startProxy(backend.url);
-      const options = { url: proxy.url, timeoutMs: 600_000, heartbeatMs: 100 };
-      const { id, store, other, signal, done, finish, saved, relayed } = await beginAnswer(options);
-      const { version } = store.records.get(id);
-      proxy[fault] = true;
-      if (fault === "isDown") proxy.cut();
-      if (isLost) await erase(id);
-      else await until("the server notices", () => store.records.get(id).version > version);
-      for (const result of await Promise.all([REGENERATION, sending("next")].map((request) => ask(other, id, request))))
-        assert.match(result, /still being written/);
-      assert.equal(signal.aborted, false);
-
-      proxy[fault] = false;
-      proxy.cut();
-      await Promise.all([finish(), done]);
-      assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
-      assert.equal(await ask(other, id, REGENERATION), CALLS);
-    };
-    await Promise.all([
-      t.test("the relay has lost the turn", () => check(true, "isDown")),
-      t.test("the relay has lost the turn, and the connection is silent", () => check(true, "losesRequests")),
-      t.test("the relay has the turn", () => check(false, "isDown")),
-    ]);
-  },
-);
-
-test("a server that dies without the relay has saved its finished steps, and does not block the chat", async () => {
-  const proxy = await startProxy(backend.url);
-  const { id, database, other, write, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
-  proxy.isDown = true;
-  proxy.cut();
-  await write([{ type: "finish-step" }]);
-  await until("the second call", () => saved() === CALLS);
-  database.isDown = true;
-  await erase(id);
-  assert.equal(await ask(other, id, REGENERATION), CALLS);
-});
-
-test("a new message stops a turn whose server has reached the relay again", async () => {
-  const proxy = await startProxy(backend.url);
-  const { id, store, other, done, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
-  const isOffline = () => store.records.get(id).checkpoint.offlineAt !== undefined;
-  proxy.isDown = true;
-  proxy.cut();
-  await until("the server notices", isOffline);
-  proxy.isDown = false;
-  await until("the server has reconnected", () => !isOffline());
-  assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
-  await done;
-  assert.equal(saved(), `${CALLS},next,ok`);
-});
-
-test("a stopped server's last save undoes no edit that the relay has lost", async () => {
-  for (const isRestored of [false, true])
-    for (const edited of ["first", "q"]) {
-      const [id, store] = [newName(), newStore()];
-      const other = new ChatPublisher({ ...backend, store });
-      await ask(other, id, sending("first"));
-      // The turn's WebSocket stays open, but the read before its last save waits.
-      let gate = Promise.resolve();
-      let openGate = () => {};
-      const token = () => gate.then(() => backend.token);
-      const { done } = await new ChatPublisher({ ...backend, store, token }).answer(id, sending(), endlessAnswer);
-      await until("the text", async () => textsOf(await other.messages(id)).endsWith("half"));
-      gate = new Promise((resolve) => (openGate = resolve));
-
-      const parts = [{ type: "text", text: "edited" }];
-      await ask(other, id, { action: { type: "edit", id: edited, latest: "q", parts } });
-      await erase(id);
-      if (isRestored) await other.restore(id);
-      openGate();
-      await done;
-      const expected = edited === "q" ? "first,ok,edited,ok" : "edited,ok";
-      for (const messages of [store.records.get(id).messages, await publisher.messages(id)])
-        assert.equal(textsOf(messages), expected);
-    }
-});
-
-test("a lost turn that reconnects after a restoration keeps its unsaved calls, unless an edit has removed them", async () => {
-  const parts = [{ type: "text", text: "edited" }];
-  /** @type {[ChatRequest | undefined, string][]} */
-  const rows = [
-    [undefined, CALLS],
-    [sending("next"), `${CALLS},next,ok`],
-    [{ action: { type: "edit", id: "q", latest: "q", parts } }, "edited,ok"],
-  ];
-  for (const [request, expected] of rows) {
-    const proxy = await startProxy(backend.url);
+// These tests spend most of their time waiting for a timeout, and each has its own chat.
+describe("lost turns", { concurrency: true }, () => {
+  test("a page that opens before a turn has reconnected to an empty relay does not stop it", async () => {
+    const relay = await startRelay();
+    const proxy = await startProxy(relay.url);
     const options = { url: proxy.url, timeoutMs: 600_000 };
-    const { id, store, database, other, done, saved, relayed } = await beginAnswer(options);
+    const { id, other, signal, done, finish, saved, relayed } = await beginAnswer(options, relay.url);
+    proxy.isDown = true;
+    await relay.kill();
+    await relay.restart();
+    await other.restore(id);
+    proxy.isDown = false;
+    await until("the turn has reconnected", async () => signal.aborted || (await relayed()) === CALLS);
+    assert.equal(signal.aborted, false);
+    await Promise.all([finish(), done]);
+    assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
+  });
+
+  test("a page that opens does not stop an answer whose stored events are erased", async () => {
+    const { id, other, signal, done, finish, saved, relayed } = await beginAnswer({ heartbeatMs: 100 });
+    await erase(id);
+    await other.restore(id);
+    assert.equal(signal.aborted, false);
+    await Promise.all([finish(), done]);
+    assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
+  });
+
+  test("a regeneration is refused while only a running turn's server has its newest call", async () => {
+    const { id, other, signal, done, finish } = await beginAnswer({ heartbeatMs: 100 });
+    await erase(id);
+    assert.match(await ask(other, id, REGENERATION), /has changed/);
+    assert.equal(signal.aborted, false);
+
+    await Promise.all([finish(), done]);
+    assert.equal(await ask(other, id, REGENERATION), CALLS);
+  });
+
+  test("a new message stops a lost turn, and its prompt has the call that was not saved", async () => {
+    const proxy = await startProxy(backend.url);
+    const { id, other, errors, signal, done, saved, relayed } = await beginAnswer({ url: proxy.url, heartbeatMs: 100 });
+    // The stopped turn's last events are slower than the new message's request.
+    signal.addEventListener("abort", async () => {
+      proxy.losesRequests = true;
+      await sleep(1000);
+      proxy.losesRequests = false;
+      proxy.cut();
+    });
+    await erase(id);
+    assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
+    await done;
+    assert.deepEqual([saved(), await relayed(), errors], [`${CALLS},next,ok`, `${CALLS},next,ok`, []]);
+  });
+
+  test(
+    "while a turn's server cannot reach the relay, no action is answered without its calls",
+    { concurrency: true },
+    async (t) => {
+      /** @param {boolean} isLost @param {"isDown" | "losesRequests"} fault */
+      const check = async (isLost, fault) => {
+        const proxy = await startProxy(backend.url);
+        const options = { url: proxy.url, timeoutMs: 600_000, heartbeatMs: 100 };
+        const { id, store, other, signal, done, finish, saved, relayed } = await beginAnswer(options);
+        const { version } = store.records.get(id);
+        proxy[fault] = true;
+        if (fault === "isDown") proxy.cut();
+        if (isLost) await erase(id);
+        else await until("the server notices", () => store.records.get(id).version > version);
+        for (const result of await Promise.all(
+          [REGENERATION, sending("next")].map((request) => ask(other, id, request)),
+        ))
+          assert.match(result, /still being written/);
+        assert.equal(signal.aborted, false);
+
+        proxy[fault] = false;
+        proxy.cut();
+        await Promise.all([finish(), done]);
+        assert.deepEqual([saved(), await relayed()], [`${CALLS},end`, `${CALLS},end`]);
+        assert.equal(await ask(other, id, REGENERATION), CALLS);
+      };
+      await Promise.all([
+        t.test("the relay has lost the turn", () => check(true, "isDown")),
+        t.test("the relay has lost the turn, and the connection is silent", () => check(true, "losesRequests")),
+        t.test("the relay has the turn", () => check(false, "isDown")),
+      ]);
+    },
+  );
+
+  test("a server that dies without the relay has saved its finished steps, and does not block the chat", async () => {
+    const proxy = await startProxy(backend.url);
+    const { id, database, other, write, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
+    proxy.isDown = true;
+    proxy.cut();
+    await write([{ type: "finish-step" }]);
+    await until("the second call", () => saved() === CALLS);
+    database.isDown = true;
+    await erase(id);
+    assert.equal(await ask(other, id, REGENERATION), CALLS);
+  });
+
+  test("a new message stops a turn whose server has reached the relay again", async () => {
+    const proxy = await startProxy(backend.url);
+    const { id, store, other, done, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
+    const isOffline = () => store.records.get(id).checkpoint.offlineAt !== undefined;
+    proxy.isDown = true;
+    proxy.cut();
+    await until("the server notices", isOffline);
+    proxy.isDown = false;
+    await until("the server has reconnected", () => !isOffline());
+    assert.equal(await ask(other, id, sending("next")), `${CALLS},next`);
+    await done;
+    assert.equal(saved(), `${CALLS},next,ok`);
+  });
+
+  test("a stopped server's last save undoes no edit that the relay has lost", async () => {
+    for (const isRestored of [false, true])
+      for (const edited of ["first", "q"]) {
+        const [id, store] = [newName(), newStore()];
+        const other = new ChatPublisher({ ...backend, store });
+        await ask(other, id, sending("first"));
+        // The turn's WebSocket stays open, but the read before its last save waits.
+        let gate = Promise.resolve();
+        let openGate = () => {};
+        const token = () => gate.then(() => backend.token);
+        const { done } = await new ChatPublisher({ ...backend, store, token }).answer(id, sending(), endlessAnswer);
+        await until("the text", async () => textsOf(await other.messages(id)).endsWith("half"));
+        gate = new Promise((resolve) => (openGate = resolve));
+
+        const parts = [{ type: "text", text: "edited" }];
+        await ask(other, id, { action: { type: "edit", id: edited, latest: "q", parts } });
+        await erase(id);
+        if (isRestored) await other.restore(id);
+        openGate();
+        await done;
+        const expected = edited === "q" ? "first,ok,edited,ok" : "edited,ok";
+        for (const messages of [store.records.get(id).messages, await publisher.messages(id)])
+          assert.equal(textsOf(messages), expected);
+      }
+  });
+
+  test("a lost turn that reconnects after a restoration keeps its unsaved calls, unless an edit has removed them", async () => {
+    const parts = [{ type: "text", text: "edited" }];
+    /** @type {[ChatRequest[], string][]} */
+    const rows = [
+      [[], CALLS],
+      [[sending("next")], `${CALLS},next,ok`],
+      [[sending("next"), { action: { type: "regenerate", id: "next", latest: "next" } }], `${CALLS},next,ok`],
+      [[sending("next"), { action: { type: "edit", id: "next", latest: "next", parts } }], `${CALLS},edited,ok`],
+      [[{ action: { type: "edit", id: "q", latest: "q", parts } }], "edited,ok"],
+    ];
+    for (const [requests, expected] of rows) {
+      const proxy = await startProxy(backend.url);
+      const options = { url: proxy.url, timeoutMs: 600_000 };
+      const { id, store, database, other, done, saved, relayed } = await beginAnswer(options);
+      proxy.isDown = database.isDown = true;
+      proxy.cut();
+      await erase(id);
+      // No server waits for a turn that has been silent for so long.
+      store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
+      await other.restore(id);
+      for (const request of requests) await ask(other, id, request);
+      proxy.isDown = database.isDown = false;
+      await done;
+      assert.deepEqual([saved(), await relayed()], [expected, expected]);
+    }
+  });
+
+  test("a stopped server's last save undoes no regeneration that the relay has lost", async () => {
+    const proxy = await startProxy(backend.url);
+    const { id, store, database, other, done, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
     proxy.isDown = database.isDown = true;
     proxy.cut();
     await erase(id);
-    // No server waits for a turn that has been silent for so long.
     store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
+    await ask(other, id, REGENERATION);
+    await erase(id);
     await other.restore(id);
-    if (request) await ask(other, id, request);
     proxy.isDown = database.isDown = false;
     await done;
-    assert.deepEqual([saved(), await relayed()], [expected, expected]);
-  }
-});
+    assert.equal(saved(), "q,output-available,ok");
+  });
 
-test("a lost turn whose server is dead is restored", async () => {
-  const [id, store] = [newName(), newStore()];
-  const { server, die } = await startMortalServer(store);
-  await server.answer(id, sending(), () => new ReadableStream());
-  die();
-  await erase(id);
-  await new ChatPublisher({ ...backend, store }).restore(id);
-  assert.equal(textsOf(await publisher.messages(id)), "q");
-});
+  test("a save without the relay does not skip the late events of the turn before it", async () => {
+    const [slow, proxy] = [await startProxy(backend.url), await startProxy(backend.url)];
+    const options = { url: slow.url, timeoutMs: 600_000 };
+    const { id, store, database, signal, done, write, saved, relayed } = await beginAnswer(options);
+    slow.losesRequests = database.isDown = true;
+    await write([...calling("c", 3), { type: "finish-step" }]);
+    const { readable, writable } = new TransformStream();
+    const server = new ChatPublisher({ ...backend, ...options, url: proxy.url, store });
+    const next = await server.answer(id, sending("next"), () => readable);
+    await until("the first turn stops", () => signal.aborted);
+    proxy.isDown = true;
+    proxy.cut();
+    await until("the server notices", () => store.records.get(id).checkpoint.offlineAt);
 
-test("a drain ends without the relay, and the database has the answer although another server has saved", async () => {
-  const proxy = await startProxy(backend.url);
-  const { id, store, server, errors, done, finish, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
-  store.records.get(id).version++;
-  proxy.isDown = true;
-  proxy.cut();
-  await finish();
-  assert.equal(await Promise.race([server.drain(1000), done.then(() => "done")]), undefined);
-  assert.equal(saved(), `${CALLS},end`);
-  assert.match(errors.join("\n"), /^[^\n]*the drain has ended[^\n]*$/);
+    slow.losesRequests = database.isDown = false;
+    slow.cut();
+    const calls = `${CALLS},output-available`;
+    await until("the late call", async () => (await relayed()) === `${calls},next`);
+    proxy.isDown = false;
+    await Promise.all([streamOf(saying("ok")).pipeTo(writable), done, next.done]);
+    assert.deepEqual([saved(), await relayed()], [`${calls},next,ok`, `${calls},next,ok`]);
+  });
+
+  test("a lost turn whose server is dead is restored", async () => {
+    const [id, store] = [newName(), newStore()];
+    const { server, die } = await startMortalServer(store);
+    await server.answer(id, sending(), () => new ReadableStream());
+    die();
+    await erase(id);
+    await new ChatPublisher({ ...backend, store }).restore(id);
+    assert.equal(textsOf(await publisher.messages(id)), "q");
+  });
+
+  test("a drain ends without the relay, and the database has the answer although another server has saved", async () => {
+    const proxy = await startProxy(backend.url);
+    const { id, store, server, errors, done, finish, saved } = await beginAnswer({
+      url: proxy.url,
+      timeoutMs: 600_000,
+    });
+    store.records.get(id).version++;
+    proxy.isDown = true;
+    proxy.cut();
+    await finish();
+    assert.equal(await Promise.race([server.drain(1000), done.then(() => "done")]), undefined);
+    assert.equal(saved(), `${CALLS},end`);
+    assert.match(errors.join("\n"), /^[^\n]*the drain has ended[^\n]*$/);
+  });
 });
