@@ -192,7 +192,8 @@ function withOvertakenAnswer(content, ownEvents, turns) {
   const next = later.find((event) => !isRestored(event) && /^(message|x)\./.test(event.type));
   if (next && (next.type !== MESSAGE_TYPES.user || next.data?.parent !== undefined || next.data?.removes?.length))
     return content;
-  const count = next ? content.messages.findIndex(({ id }) => id === next.subject) : content.messages.length;
+  const nextId = next?.subject ?? nextUserMessage(content.messages, ownEvents)?.id;
+  const count = nextId ? content.messages.findIndex(({ id }) => id === nextId) : content.messages.length;
   const earlier = content.messages.slice(0, count);
   const question = ownEvents.find(({ type }) => type === MESSAGE_TYPES.user)?.subject;
   if (count < 0 || (question && question !== earlier.findLast(({ role }) => role === "user")?.id)) return content;
@@ -202,6 +203,18 @@ function withOvertakenAnswer(content, ownEvents, turns) {
   const rest = turnOf(eventsOf({ ...content, messages: content.messages.slice(count) }));
   const whole = contentOf(transcriptOf([start, { events: events.filter(isOwnReply), state, end }, rest]));
   return isSameJson(whole, content) ? content : whole;
+}
+
+/**
+ * Returns the first user message after the one that a turn answers or continues. The relay may have lost its event.
+ * @param {ChatMessage[]} messages @param {RelayEvent[]} events
+ */
+function nextUserMessage(messages, events) {
+  const ids = events.map(({ type, subject, data }) =>
+    type === MESSAGE_TYPES.user ? subject : (data?.follows ?? data?.continues),
+  );
+  const index = messages.findIndex(({ id }) => ids.includes(id));
+  return index < 0 ? undefined : messages.slice(index + 1).find(({ role }) => role === "user");
 }
 
 /** Returns whether an event has a part of its turn's own answer. @param {RelayEvent} event */

@@ -229,6 +229,22 @@ describe("lost turns", { concurrency: true }, () => {
     }
   });
 
+  test("a server that counted as dead keeps its calls although the relay has lost the next message too", async () => {
+    const proxy = await startProxy(backend.url);
+    const options = { url: proxy.url, timeoutMs: 600_000 };
+    const { id, store, database, other, done, saved, relayed } = await beginAnswer(options);
+    proxy.isDown = database.isDown = true;
+    proxy.cut();
+    await erase(id);
+    store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
+    await ask(other, id, sending("next"));
+    await erase(id);
+    await other.restore(id);
+    proxy.isDown = database.isDown = false;
+    await done;
+    assert.deepEqual([saved(), await relayed()], [`${CALLS},next,ok`, `${CALLS},next,ok`]);
+  });
+
   test("a stopped server's last save undoes no regeneration that the relay has lost", async () => {
     const proxy = await startProxy(backend.url);
     const { id, store, database, other, done, saved } = await beginAnswer({ url: proxy.url, timeoutMs: 600_000 });
