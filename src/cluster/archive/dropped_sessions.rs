@@ -7,6 +7,7 @@ use siphasher::sip::SipHasher13;
 
 use super::attribute_summary::AttributeSummary;
 use super::catalog_session::CatalogSession;
+use crate::ops::cells::key_of_session;
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
 
@@ -17,6 +18,9 @@ struct DroppedGroup {
     last: u64,
     /// A Bloom filter of their names.
     names: Vec<u8>,
+    /// A Bloom filter of their keys. It stays empty if a relay up to 0.11.0 has added to the group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<u8>,
     attributes: AttributeSummary,
 }
 
@@ -36,6 +40,18 @@ fn bloom_bits(name: &str, bytes: usize) -> [(usize, u8); 3] {
     })
 }
 
+/// Adds a text to a Bloom filter, unless the filter is empty.
+fn add_to_bloom_filter(filter: &mut [u8], text: &str) {
+    if !filter.is_empty() {
+        bloom_bits(text, filter.len()).into_iter().for_each(|(byte, mask)| filter[byte] |= mask);
+    }
+}
+
+/// Returns whether a text may have been added to a Bloom filter. An empty filter rules out nothing.
+fn bloom_filter_may_have(filter: &[u8], text: &str) -> bool {
+    filter.is_empty() || bloom_bits(text, filter.len()).iter().all(|(byte, mask)| filter[*byte] & mask != 0)
+}
+
 impl DroppedSessions {
     /// Adds a session. A group that another relay began keeps its size.
     pub(super) fn add(&mut self, session: &CatalogSession, floor: u64, bytes_max: usize) {
@@ -50,10 +66,10 @@ impl DroppedSessions {
         group.attributes.merge(session.attributes());
         if group.names.is_empty() {
             group.names = vec![0; (bytes_max / 2).max(1)];
+            group.keys = vec![0; bytes_max / 8];
         }
-        for (byte, mask) in bloom_bits(session.name(), group.names.len()) {
-            group.names[byte] |= mask;
-        }
+        add_to_bloom_filter(&mut group.names, session.name());
+        add_to_bloom_filter(&mut group.keys, key_of_session(session.name()));
     }
 
     fn unexpired_groups(&self, floor: u64) -> impl Iterator<Item = &DroppedGroup> {
@@ -61,10 +77,11 @@ impl DroppedSessions {
     }
 
     pub(super) fn may_include_name(&self, name: &str, floor: u64) -> bool {
-        let mut filters = self.unexpired_groups(floor).map(|group| &group.names);
-        filters.any(|names| {
-            names.is_empty() || bloom_bits(name, names.len()).iter().all(|(byte, mask)| names[*byte] & mask != 0)
-        })
+        self.unexpired_groups(floor).any(|group| bloom_filter_may_have(&group.names, name))
+    }
+
+    pub(super) fn may_include_key(&self, key: &str, floor: u64) -> bool {
+        self.unexpired_groups(floor).any(|group| bloom_filter_may_have(&group.keys, key))
     }
 
     pub(super) fn may_match_filter(&self, filter: &Filter, times: &RangeInclusive<i64>, floor: u64) -> bool {
@@ -72,6 +89,6 @@ impl DroppedSessions {
     }
 
     pub(super) fn bloom_filter_bytes(&self) -> usize {
-        self.older.names.len() + self.newer.names.len()
+        [&self.older, &self.newer].iter().map(|group| group.names.len() + group.keys.len()).sum()
     }
 }

@@ -1,16 +1,18 @@
 //! Finds the names of the sessions that the catalog has dropped, for an erasure by prefix.
 //!
 //! A subject shows only a hash of its session's name, so the search reads the records themselves. Each page continues
-//! where the previous one stopped, and a whole list reads the stream at most once.
+//! where the previous one stopped, and a whole list reads the stream at most once. A list for a key of which the
+//! catalog has dropped no session needs no search.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use super::PageJob;
-use super::numbering::Sequence;
+use super::catalog::StreamCatalog;
 use crate::cluster::ClusterContext;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::ParsedRecord;
+use crate::ops::cells::key_of_prefix;
 use crate::relay::event::Parser;
 use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::name_listing::NameListing;
@@ -18,6 +20,39 @@ use crate::relay::mail::read_progress::ReplayPhase;
 
 /// A page ends after this time, even if it has no names yet. Other loads wait for it.
 const PAGE_TIME: Duration = Duration::from_millis(500);
+
+const STREAM_CHANGED: &str = "the NATS stream has changed since the list's first page; list the names again";
+
+impl StreamCatalog {
+    /// Offers the indexed sessions to a list, and makes it continue with a search if the catalog may lack one.
+    pub(super) fn offer_session_names(&self, listing: &mut NameListing) {
+        let numbering = self.stream_numbering();
+        _ = self.sessions_by_name_from(&listing.start()).all(|session| {
+            listing
+                .offer_with_record(session.name(), numbering.sequence_of_arrival(session.last_unique_arrival()).get())
+        });
+
+        if listing.last_named_record() > self.last_read_sequence().get() {
+            listing.mark_incomplete(STREAM_CHANGED);
+        }
+        if self.may_have_dropped_key(key_of_prefix(listing.prefix())) {
+            listing.continue_in_records(self.sequences_of_dropped_sessions());
+        }
+    }
+
+    /// Returns whether the stream may still have a session with this key that the catalog has dropped. `None` stands for
+    /// any key.
+    pub(super) fn may_have_dropped_key(&self, key: Option<&str>) -> bool {
+        let floor = self.last_expired_arrival();
+        self.has_dropped_sessions() && key.is_none_or(|key| self.dropped_sessions().may_include_key(key, floor))
+    }
+
+    /// Returns the most records that a search for names reads.
+    pub(in crate::cluster) fn records_to_search(&self) -> u64 {
+        let (first, last) = self.sequences_of_dropped_sessions().into_inner();
+        if self.has_dropped_sessions() { (last + 1).saturating_sub(first) } else { 0 }
+    }
+}
 
 /// Returns whether a job asks for a page of names that must be read from the stream.
 pub(super) fn is_name_search((_, read): &PageJob) -> bool {
@@ -43,9 +78,8 @@ async fn search_records(
     records: RangeInclusive<u64>,
 ) -> Result<(), String> {
     let (mut next, last) = records.into_inner();
-    let last_read = context.catalog().last_read_sequence();
-    if Sequence::new(last) > last_read {
-        listing.mark_incomplete("the NATS stream has changed since the list's first page; list the names again");
+    if listing.last_named_record() > context.catalog().last_read_sequence().get() {
+        listing.mark_incomplete(STREAM_CHANGED);
         return Ok(());
     }
 
@@ -70,7 +104,7 @@ async fn search_records(
     }
     reader.close().await;
 
-    listing.continue_in_records(next..=last);
+    listing.end_search_page(next..=last);
     context.metrics.cluster_cold_reads.increment();
     Ok(())
 }
@@ -80,7 +114,7 @@ fn add_session_name(listing: &mut NameListing, stored: &StoredRecord, parser: &m
     let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
     for (_, line) in record.lines(stored.sequence) {
         if let Some(event) = line.event(parser) {
-            return event.session().into_iter().for_each(|name| _ = listing.add(name));
+            return event.session().into_iter().for_each(|name| _ = listing.add(name, stored.sequence));
         }
     }
 }

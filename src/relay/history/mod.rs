@@ -123,6 +123,9 @@ impl HistoryRequest {
     ) -> Result<Self, Response> {
         Self::parse_common_parameters(target, bounds, None, |_, before, limit| {
             let listing = NameListing::new(prefix, before.unwrap_or_default(), limit, omission);
+            // Without a valid number, the list searches everything.
+            let searched = target.first_query_value_lossy("searched_to").and_then(|number| number.parse().ok());
+            let listing = listing.with_searched_records(searched.unwrap_or(0));
             Ok(HistorySubject::Names(listing.with_descriptions(is_for_copy(target))))
         })
     }

@@ -3,9 +3,10 @@
 //! Invariant: the page has every offered name with the prefix from `start` up to `end`, unless `omission` is set.
 //!
 //! If a cluster's index lacks sessions, *search pages* follow the last of those pages. Each has the names in a range of
-//! the stream's records (`cluster/archive/name_search.rs`), so it can repeat names of other pages.
+//! the stream's records (`cluster/archive/name_search.rs`), so it can repeat names of other pages. A
+//! client that keeps those names can make a later list skip the records that have been searched.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::relay::buffer::Marks;
@@ -27,7 +28,8 @@ pub(crate) struct NameListing {
     start: Box<str>,
     /// The lowest name that did not fit. The next page starts there.
     end: Option<Box<str>>,
-    names: BTreeSet<Box<str>>,
+    /// Each name, with the sequence number of its last known record in a cluster's stream, or else 0.
+    names: BTreeMap<Box<str>, u64>,
     names_max: usize,
     /// The bytes of `names`.
     bytes: usize,
@@ -37,6 +39,10 @@ pub(crate) struct NameListing {
     searched_records: Option<RangeInclusive<u64>>,
     /// The records that later pages must read, once no name is left for `end`.
     later_records: Option<RangeInclusive<u64>>,
+    /// The sequence number up to which an earlier list has searched, or 0.
+    searched_before: u64,
+    /// For a search page, the sequence number up to which it has searched.
+    searched_to: Option<u64>,
     /// The items of the member `sessions`. `None` unless the request has `copy=1`.
     descriptions: Option<Vec<Vec<u8>>>,
 }
@@ -61,13 +67,18 @@ impl NameListing {
         Self { descriptions: is_wanted.then(Vec::new), ..self }
     }
 
+    /// Makes the list skip the records up to this sequence number, which an earlier list has searched.
+    pub(crate) fn with_searched_records(self, searched_before: u64) -> Self {
+        Self { searched_before, ..self }
+    }
+
     /// Describes the page's sessions as `/history?session=` does, if that is wanted. Omits those without marks.
     pub(crate) fn describe_sessions<E>(
         &mut self,
         marks_of: impl Fn(&str) -> Result<Option<(Marks, Option<Position>)>, E>,
     ) -> Result<(), E> {
         let Some(descriptions) = &mut self.descriptions else { return Ok(()) };
-        for name in &self.names {
+        for name in self.names.keys() {
             let Some((marks, lost)) = marks_of(name)? else { continue };
             let mut description = ObjectWriter::default();
             description.string("session", name);
@@ -83,10 +94,30 @@ impl NameListing {
         self.searched_records.clone()
     }
 
-    /// Makes the list continue with the names in these records, if there are any.
+    /// Makes the list continue with the names in those of these records that have not been searched.
     #[cfg(feature = "cluster")]
     pub(crate) fn continue_in_records(&mut self, records: RangeInclusive<u64>) {
+        let (first, last) = records.into_inner();
+        let records = first.max(self.searched_before.saturating_add(1))..=last;
         self.later_records = Some(records).filter(|records| !records.is_empty());
+    }
+
+    /// Ends a search page before the first of the `remaining` records.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn end_search_page(&mut self, remaining: RangeInclusive<u64>) {
+        self.searched_to = Some(remaining.start().saturating_sub(1).min(*remaining.end()));
+        self.continue_in_records(remaining);
+    }
+
+    /// Returns the highest sequence number that the request refers to.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn last_named_record(&self) -> u64 {
+        self.searched_records.as_ref().map_or(0, |records| *records.end()).max(self.searched_before)
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     /// Returns whether another name could displace one from the page.
@@ -102,11 +133,16 @@ impl NameListing {
     /// Adds a name that a store knows, unless this is a search page. A caller that goes in name order from `start` can
     /// stop at false.
     pub(crate) fn offer(&mut self, name: &str) -> bool {
-        self.searched_records.is_none() && self.add(name)
+        self.offer_with_record(name, 0)
     }
 
-    /// Adds a name if it belongs on the page, and returns whether it does.
-    pub(crate) fn add(&mut self, name: &str) -> bool {
+    /// Like [`NameListing::offer`], with the sequence number of the session's last record.
+    pub(crate) fn offer_with_record(&mut self, name: &str, record: u64) -> bool {
+        self.searched_records.is_none() && self.add(name, record)
+    }
+
+    /// Adds a name if it belongs on the page, and returns whether it does. `record` is one of its records, or 0.
+    pub(crate) fn add(&mut self, name: &str, record: u64) -> bool {
         let is_on_page = *name >= *self.start && self.end.as_deref().is_none_or(|end| name < end);
         if !is_on_page || !name.starts_with(&*self.prefix) {
             return false;
@@ -114,12 +150,15 @@ impl NameListing {
 
         if name.len() > NAME_BYTES_MAX {
             self.mark_incomplete("a session's name is longer than 16 KiB");
-        } else if self.names.insert(name.into()) {
+        } else if let Some(last_record) = self.names.get_mut(name) {
+            *last_record = record.max(*last_record);
+        } else {
+            self.names.insert(name.into(), record);
             self.bytes += name.len();
         }
 
         while self.names.len() > self.names_max || self.bytes > PAGE_BYTES {
-            self.end = self.names.pop_last();
+            self.end = self.names.pop_last().map(|(name, _)| name);
             self.bytes -= self.end.as_deref().map_or(0, str::len);
         }
         true
@@ -134,11 +173,17 @@ impl NameListing {
         // The merged page is complete only up to the lowest name that an owner has left out.
         let shortest = parts.iter().copied().min_by_key(|part| (part.end.is_none(), &part.end));
         let mut page = shortest.cloned().unwrap_or_default();
-        parts.iter().flat_map(|part| &part.names).for_each(|name| _ = page.add(name));
+        parts.iter().flat_map(|part| &part.names).for_each(|(name, record)| _ = page.add(name, *record));
 
-        body.raw("names", &json::array(page.names.iter().map(|name| json::quoted(name))));
+        body.raw("names", &json::array(page.names.keys().map(|name| json::quoted(name))));
         if page.descriptions.is_some() {
             body.raw("sessions", &json::array(parts.iter().flat_map(|part| &part.descriptions).flatten()));
+        }
+        if page.descriptions.is_some() && page.names.values().any(|record| *record > 0) {
+            body.raw("last_records", &json::array(page.names.values().map(|record| record.to_string().into_bytes())));
+        }
+        if let Some(record) = parts.iter().find_map(|part| part.searched_to) {
+            body.number("searched_to", record);
         }
         let later_records = parts.iter().find_map(|part| part.later_records.as_ref());
         let next = match page.end {

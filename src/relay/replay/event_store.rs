@@ -289,7 +289,7 @@ pub(crate) trait EventStore {
     fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool>;
 
     /// Returns false if the store has events of sessions that it can find only by name or by arrival.
-    fn can_list_all_sessions(&self) -> bool {
+    fn can_list_all_sessions(&self, _selection: &EventSelection<'_>) -> bool {
         true
     }
 

@@ -103,7 +103,7 @@ impl PageReader<'_> {
 
     /// Returns whether a walk would find every wanted session. If not, they must be read in order of arrival.
     pub(super) fn can_scan_by_recency(self, selection: &EventSelection<'_>) -> bool {
-        self.store.can_list_all_sessions() || selection.named_sessions(LOOKED_UP_SESSIONS_MAX).is_some()
+        self.store.can_list_all_sessions(selection) || selection.named_sessions(LOOKED_UP_SESSIONS_MAX).is_some()
     }
 
     fn next_session(

@@ -113,6 +113,8 @@ fn a_released_copy_shows_which_sessions_were_dropped() {
 
     // The first two are in different groups.
     assert_eq!(["filler", "dropped", "plain"].map(|name| catalog.may_have_dropped_session(name)), [true, true, false]);
+    // That release does not record the keys, so none can be ruled out.
+    assert!(catalog.may_have_dropped_key(Some("acme")));
     assert_eq!([r#"{"agent":"old"}"#, r#"{"agent":"helper"}"#].map(may_match), [true, false]);
     assert_eq!(["returned", "plain"].map(|name| catalog.fully_indexed_session(name).is_some()), [false, true]);
 }

@@ -130,7 +130,7 @@ impl EventStore for FakeArchive<'_> {
         self.memory.arrived_in_position_order(selection)
     }
 
-    fn can_list_all_sessions(&self) -> bool {
+    fn can_list_all_sessions(&self, _: &EventSelection<'_>) -> bool {
         !self.state.has_unlisted_sessions
     }
 
