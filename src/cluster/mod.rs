@@ -96,6 +96,11 @@ struct ClusterContext {
 }
 
 impl ClusterContext {
+    /// Returns `AEP_RELAY_ID`, or its random default.
+    fn relay_id(&self) -> String {
+        self.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", self.instance >> 32))
+    }
+
     fn catalog(&self) -> MutexGuard<'_, StreamCatalog> {
         lock(&self.catalog)
     }

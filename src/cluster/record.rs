@@ -90,6 +90,22 @@ pub(super) struct QuestionOrigin {
     pub(super) client: Option<String>,
 }
 
+/// The cell map that a relay has, as its heartbeats report it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ReportedMap {
+    /// Covers the map and the name of the relay's cell.
+    pub(super) fingerprint: u64,
+    /// Whether the map marks a key as moving out of the cell.
+    #[serde(default, rename = "leaving", skip_serializing_if = "Not::not")]
+    pub(super) has_leaving_key: bool,
+    /// Whether every event that an earlier map admitted precedes this heartbeat in the stream.
+    #[serde(rename = "settled")]
+    pub(super) is_settled: bool,
+    /// Whether the relay has yet to rule out that it has missed a move (`node/map_standing.rs`).
+    #[serde(default, rename = "unconfirmed", skip_serializing_if = "Not::not")]
+    pub(super) is_unconfirmed: bool,
+}
+
 /// A statement by the relay that wrote the record.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -125,6 +141,9 @@ pub(super) enum ClusterNote {
         /// A connection that has closed, and so no longer waits for claims. Older relays ignore this member too.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         disconnected: Option<ClientTag>,
+        /// The writer's cell map, if it has one. Relays up to 0.11.0 omit and ignore this member.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        map: Option<ReportedMap>,
     },
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced {

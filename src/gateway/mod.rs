@@ -34,7 +34,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crossbeam_channel::Receiver;
-use serde::Serialize;
 use tracing::info;
 
 use crate::auth::client_usage::AnonymousPermit;
@@ -114,16 +113,6 @@ pub(crate) struct Gateway<A, B, C> {
 enum Handler<E> {
     Own(routes::OwnEndpoint),
     Protocol(E),
-}
-
-/// The response of `GET /cells`.
-#[derive(Serialize)]
-struct KeyReport<'a> {
-    cell: &'a str,
-    owner: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    moving_to: Option<&'a str>,
-    settled: bool,
 }
 
 /// The gateway's state for a connection that is on its way to another core.
@@ -264,7 +253,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 self.health_response(out, head, principal)
             }
             (routes::OwnEndpoint::Health, _) => json_response(200, Vec::new(), self.public_health_members().finish()),
-            (routes::OwnEndpoint::Cells, _) => self.key_response(target),
+            (routes::OwnEndpoint::Cells, _) => self.key_response(target, principal),
             (routes::OwnEndpoint::Metrics, Some(false)) => refusal::access_denied_response(AccessRefusal::NO_INSPECT),
             (routes::OwnEndpoint::Metrics, _) => self.metrics_response(head),
             (routes::OwnEndpoint::Page, _) => page::file_response(head),
@@ -273,13 +262,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     /// Builds `/cells`, which reports where this relay's map places a key. A `/` ends the key, as in a session's name.
-    fn key_response(&self, target: Target<'_>) -> Response {
-        let Some((cell, key)) = self.config.cell.as_ref().zip(target.first_query_value_lossy("key")) else {
+    fn key_response(&self, target: Target<'_>, principal: Option<&Principal>) -> Response {
+        let key = target.first_query_value_lossy("key");
+        let report = key.and_then(|key| self.protocols.report_key(key_of_prefix(&key).unwrap_or(&key), principal));
+        let Some(report) = report else {
             return Refusal::new(HttpCode::BadRequest, "key: name the key to look up").response(Vec::new());
         };
-        let placement = cell.map.placement(key_of_prefix(&key).unwrap_or(&key));
-        let moving_to = placement.mark.as_ref().map(|mark| &*mark.destination);
-        let report = KeyReport { cell: &cell.name, owner: &placement.owner, moving_to, settled: cell.is_settled() };
         json_response(200, Vec::new(), simd_json::to_vec(&report).unwrap_or_default())
     }
 

@@ -11,6 +11,7 @@ use crate::engine::service::{
     Outbox, Post, Response, Verdict, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cell_report::KeyReport;
 use crate::ops::cells::Cell;
 use crate::ops::metrics;
 use crate::protocol::conn_map::ConnMap;
@@ -334,6 +335,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Protocols<A, B, C> {
     /// Gives the map to the first protocol. The others are not divided into cells.
     pub(super) fn set_cell(&mut self, cell: Option<&Arc<Cell>>) {
         cell.into_iter().for_each(|cell| self.first.set_cell(cell));
+    }
+
+    pub(super) fn report_key(&self, key: &str, principal: Option<&Principal>) -> Option<KeyReport> {
+        self.first.report_key(key, principal)
     }
 
     // Callbacks for all protocols.

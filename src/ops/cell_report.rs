@@ -38,6 +38,8 @@ pub(crate) enum UnsettledReason {
     NoMap,
     /// It is starting, or is not up to date with the NATS stream.
     NotReady,
+    /// It reported no map, and stopped responding within the last five minutes.
+    Silent,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

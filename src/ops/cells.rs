@@ -166,13 +166,20 @@ pub(crate) enum KeyAccess<'a> {
 pub(crate) struct Cell {
     pub(crate) name: String,
     pub(crate) map: CellMap,
+    /// Covers the name and the map, so that the relays of a cluster can compare them.
+    pub(crate) fingerprint: u64,
+    /// Whether the map marks a key as moving out of this cell.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only heartbeats report it"))]
+    pub(crate) has_leaving_key: bool,
     /// The cores that may still have connections or unstored events that only an earlier map allows.
     unsettled_cores: AtomicUsize,
 }
 
 impl Cell {
     pub(crate) fn new(name: String, map: CellMap, cores: usize) -> Self {
-        Self { name, map, unsettled_cores: AtomicUsize::new(cores) }
+        let fingerprint = map.fingerprint() ^ SipHasher13::new().hash(name.as_bytes());
+        let has_leaving_key = map.0.values().any(|placement| placement.mark.is_some() && *placement.owner == *name);
+        Self { name, map, fingerprint, has_leaving_key, unsettled_cores: AtomicUsize::new(cores) }
     }
 
     /// Decides whether a client may use a key. `principal` is the name of its scoped token, if it has one.

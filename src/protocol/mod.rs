@@ -362,6 +362,7 @@ use crate::engine::service::{
     Response, Verdict, WebSocketClose, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cell_report::KeyReport;
 use crate::ops::cells::Cell;
 use crate::wire::http1::RequestHead;
 use crate::wire::json::ObjectWriter;
@@ -482,6 +483,10 @@ pub(crate) trait Protocol {
     fn on_reload(&mut self, _limits: &Limits, _control: bool) {}
     /// Applies the relay's map of cells, at startup and after each reload. A relay without a map never calls this.
     fn set_cell(&mut self, _cell: &Arc<Cell>) {}
+    /// Answers `GET /cells` for a client. Returns `None` without a map.
+    fn report_key(&self, _key: &str, _principal: Option<&Principal>) -> Option<KeyReport> {
+        None
+    }
     /// Handles a connection that has started to close ([`Service::on_closing`]).
     fn on_closing(&mut self, _out: &mut dyn Post<Self::Mail>, _conn: ConnId) {}
     /// Handles a connection that is fully closed ([`Service::on_gone`]).

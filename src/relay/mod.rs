@@ -22,6 +22,7 @@ pub(crate) mod buffer;
 pub(crate) mod capture;
 mod cell_access;
 mod cell_connections;
+mod cell_lookup;
 mod class_placement;
 mod client_commands;
 mod command_access;
@@ -65,6 +66,7 @@ use crate::engine::service::{
     WebSocketClose, WebSocketRules, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cell_report::KeyReport;
 use crate::ops::cells::Cell;
 use crate::ops::metrics::CoreMetrics;
 use crate::protocol::body::BodyKind;
@@ -578,8 +580,13 @@ impl Protocol for Relay {
     fn set_cell(&mut self, cell: &Arc<Cell>) {
         if !self.shared.cell.as_ref().is_some_and(|current| Arc::ptr_eq(current, cell)) {
             self.replace_shared_state(Arc::new(Shared { cell: Some(Arc::clone(cell)), ..Shared::clone(&self.shared) }));
+            self.shared.counts.cell_status.set_cell(cell);
             self.cells.on_new_map();
         }
+    }
+
+    fn report_key(&self, key: &str, principal: Option<&Principal>) -> Option<KeyReport> {
+        self.build_key_report(key, principal)
     }
 
     // ── Called by the engine ──

@@ -1,5 +1,6 @@
 //! The connection to NATS and the operations on the stream. Errors are worded for the operator.
 
+mod capacity;
 mod greeting;
 mod login;
 mod payload_limit;
@@ -33,6 +34,7 @@ pub(super) use self::subject_scan::SubjectScan;
 use super::record::HEAD_BYTES_MAX;
 use crate::base::mutex::lock;
 use crate::base::time::whole_ms;
+use crate::ops::cell_report::StoreCapacity;
 use crate::ops::config::ClusterSettings;
 use crate::relay::questions::StoreRemoval;
 
@@ -65,6 +67,7 @@ pub(super) struct NatsStream {
     /// Changes with each connection to NATS.
     connections: watch::Sender<()>,
     removal: Mutex<StoreRemoval>,
+    capacity: Mutex<StoreCapacity>,
     /// Whether the stream has been full since [`NatsStream::take_removal`].
     was_full: AtomicBool,
     is_replicated: AtomicBool,
@@ -115,6 +118,7 @@ impl NatsStream {
             limits,
             connections,
             removal: Mutex::default(),
+            capacity: Mutex::default(),
             was_full: AtomicBool::new(false),
             is_replicated: AtomicBool::new(false),
             request_times: Mutex::default(),
@@ -302,19 +306,29 @@ impl NatsStream {
         let removal = self.infer_removal(info);
         self.was_full.fetch_or(removal.is_for_size, Ordering::Relaxed);
         *lock(&self.removal) = removal;
+        *lock(&self.capacity) = capacity::stream_capacity(info, self.stored_record_bytes_max(), removal.is_for_size);
         info.clone()
     }
 
     /// Infers why a stream lacks its oldest records, which NATS does not report. It is full if a record may not fit.
     fn infer_removal(&self, stream::Info { config, state, .. }: &stream::Info) -> StoreRemoval {
         let exceeds = |amount: u64, limit: i64| limit > 0 && amount > limit.unsigned_abs();
-        let record_bytes = (self.payload_bytes_max() + OVERHEAD_BYTES) as u64;
+        let record_bytes = self.stored_record_bytes_max();
         let is_for_size =
             exceeds(state.bytes + record_bytes, config.max_bytes) || exceeds(state.messages + 1, config.max_messages);
 
         let first_ms = u64::try_from(state.first_timestamp.unix_timestamp()).unwrap_or(0) * 1000;
         let age_ms = if config.max_age.is_zero() { u64::MAX } else { whole_ms(config.max_age) };
         StoreRemoval { is_for_size, aged_out_ms: first_ms.saturating_add(age_ms) }
+    }
+
+    fn stored_record_bytes_max(&self) -> u64 {
+        (self.payload_bytes_max() + OVERHEAD_BYTES) as u64
+    }
+
+    /// Returns the stream's limits and usage when NATS last described it.
+    pub(super) fn capacity(&self) -> StoreCapacity {
+        *lock(&self.capacity)
     }
 
     /// Returns whether the stream was full when NATS last described it.

@@ -11,6 +11,7 @@ use super::ClusterNode;
 use crate::cluster::archive::numbering::Sequence;
 use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::index_copy::IndexCopy;
+use crate::cluster::members::MemberMap;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
     ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival_of_record,
@@ -76,6 +77,9 @@ impl ClusterNode {
             self.view.issuers.on_record(record.instance, stored);
             self.view.witnesses.on_record(record.instance, stored.time_ms);
             self.apply_record_lines(&record, stored);
+        }
+        if record.instance == self.context.instance {
+            self.update_map_standing().await;
         }
         // No consumer's cursor or position may pass this record without a notice.
         if self.view.witnesses.unvouched_until() == stored.sequence {
@@ -156,10 +160,10 @@ impl ClusterNode {
                 if lost_until_ms.is_some() && from == local {
                     self.membership.on_loss_report_read_back(tag);
                 }
-                view.members.on_heartbeat(from, &id, 0, stream.is_none());
+                view.members.on_heartbeat(from, &id, 0, stream.is_none(), MemberMap::Unknown);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, stream, probe, connected, disconnected, .. } => {
+            ClusterNote::Beat { id, lag_ms, stream, probe, connected, disconnected, map, .. } => {
                 if let Some(client) = disconnected {
                     self.context.shared.counts.siblings.record_remote_disconnect(&client);
                 }
@@ -168,14 +172,22 @@ impl ClusterNode {
                 {
                     self.context.shared.counts.siblings.record_remote_connect(&client);
                 }
-                view.members.on_heartbeat(from, &id, lag_ms, stream.is_none());
+                view.members.on_heartbeat(
+                    from,
+                    &id,
+                    lag_ms,
+                    stream.is_none(),
+                    map.map_or(MemberMap::None, MemberMap::Reported),
+                );
+                self.membership.map_standing_mut().on_move_seen_if(map.is_some_and(|map| map.has_leaving_key));
                 self.probe_local_claimants(probe.into_iter(), None);
             }
             ClusterNote::Announced { after, .. } if after >= view.first => view.members.on_claims_announced(from),
             ClusterNote::Gone { instance } => {
-                view.members.remove(instance);
+                view.members.remove(instance, from != instance, view.time_ms);
                 // This relay was only paused or cut off. The agents that are still connected get their claims back.
                 if instance == local {
+                    self.membership.map_standing_mut().on_absence(view.members.is_key_leaving());
                     view.announce_after = Some(view.sequence);
                 }
                 self.on_relay_gone(instance);

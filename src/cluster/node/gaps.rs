@@ -26,6 +26,8 @@ impl ClusterNode {
         }
 
         self.view.has_joined = false;
+        // The missing records may have shown a move.
+        self.membership.map_standing_mut().on_absence(true);
         self.health.check(&self.writer, &self.view, &self.cores);
         self.context.metrics.cluster_gaps.increment();
         self.context.link.is_available.store(false, Ordering::Relaxed);

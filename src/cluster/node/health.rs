@@ -14,8 +14,10 @@ use super::core_dispatch::CoreDispatch;
 use crate::base::time::whole_ms;
 use crate::cluster::ClusterContext;
 use crate::cluster::stream_writer::StreamWriter;
+use crate::ops::cell_report::{StoreCapacity, UnsettledReason, UnsettledRelay};
 use crate::ops::health::ClusterStatus;
 use crate::relay::mail::cluster::ClusterMail;
+use crate::relay::shared::cell_status::ClusterSettlement;
 
 /// The lag at which the relay reports that it is not ready.
 const READY_LAG_MAX: Duration = Duration::from_secs(5);
@@ -28,6 +30,8 @@ enum HealthLevel {
     NotReady,
     Unavailable,
     Isolated,
+    /// The relay may have missed a move (`map_standing.rs`).
+    MapOutdated,
 }
 
 pub(super) struct HealthMonitor {
@@ -37,6 +41,7 @@ pub(super) struct HealthMonitor {
     refilling: Option<mpsc::Sender<()>>,
     /// Present from the start, or from a gap, until the relay is ready.
     progress: Option<RefillProgress>,
+    is_map_outdated: bool,
 }
 
 /// Distinguishes a slow refill from a stuck one.
@@ -71,7 +76,17 @@ impl RefillProgress {
 
 impl HealthMonitor {
     pub(super) fn new(context: Arc<ClusterContext>, refilling: mpsc::Sender<()>) -> Self {
-        Self { context, level: HealthLevel::NotReady, refilling: Some(refilling), progress: None }
+        Self {
+            context,
+            level: HealthLevel::NotReady,
+            refilling: Some(refilling),
+            progress: None,
+            is_map_outdated: false,
+        }
+    }
+
+    pub(super) fn set_map_outdated(&mut self, is_outdated: bool) {
+        self.is_map_outdated = is_outdated;
     }
 
     /// Updates readiness and metrics, and makes the cores refuse or end clients if necessary.
@@ -81,7 +96,9 @@ impl HealthMonitor {
     pub(super) fn check<T>(&mut self, writer: &StreamWriter<T>, view: &StreamView, cores: &CoreDispatch) {
         let ClusterContext { instance, settings, stream, shared, link, metrics, relay_health, .. } = &*self.context;
         let lag = writer.oldest_pending_write_age();
-        let level = if !settings.isolation_time.is_zero() && lag >= settings.isolation_time {
+        let level = if self.is_map_outdated {
+            HealthLevel::MapOutdated
+        } else if !settings.isolation_time.is_zero() && lag >= settings.isolation_time {
             HealthLevel::Isolated
         } else if lag >= settings.publish_time {
             HealthLevel::Unavailable
@@ -99,6 +116,7 @@ impl HealthMonitor {
         // Writes wait behind the records that a refill reads, so their lag does not indicate an outage.
         let records_left = metrics.cluster_lag_records.value();
         let is_refilling = self.progress.as_mut().is_some_and(|progress| progress.update(view, records_left));
+        let is_refilling = is_refilling && !self.is_map_outdated;
         let is_starting = is_refilling && self.refilling.is_some();
 
         let members = view.members.status(*instance, whole_ms(lag));
@@ -116,6 +134,8 @@ impl HealthMonitor {
             self.share_level_with_cores(level);
         }
 
+        self.update_cell_status(view, level);
+
         match level {
             HealthLevel::Ready => self.refilling = None,
             HealthLevel::NotReady => {}
@@ -123,7 +143,7 @@ impl HealthMonitor {
                 .owners
                 .all_cores()
                 .for_each(|core| self.context.send_notice_to_core(core, ClusterMail::Unavailable)),
-            HealthLevel::Isolated => cores.disconnect_all_clients(),
+            HealthLevel::Isolated | HealthLevel::MapOutdated => cores.disconnect_all_clients(),
         }
 
         if is_refilling && !view.has_joined && self.level == HealthLevel::Ready {
@@ -132,6 +152,26 @@ impl HealthMonitor {
         if !is_refilling && std::mem::replace(&mut self.level, level) != level {
             log_health_level(level, whole_ms(lag), writer.take_error());
         }
+    }
+
+    /// Updates what the cores report in `/cells`.
+    fn update_cell_status(&self, view: &StreamView, level: HealthLevel) {
+        let context = &*self.context;
+        let status = &context.shared.counts.cell_status;
+        status.update_capacity(|| {
+            Some(StoreCapacity { search_records: context.catalog().records_to_search(), ..context.stream.capacity() })
+        });
+
+        let Some(fingerprint) = status.cell().map(|cell| cell.fingerprint) else { return };
+        let relay = context.relay_id();
+        let mut unsettled = view.members.find_unsettled(fingerprint, view.time_ms);
+        // Otherwise the table may lack members, or their latest heartbeats.
+        let knows_members =
+            level == HealthLevel::Ready && view.has_all_claims && view.members.contains(context.instance);
+        if !knows_members && unsettled.iter().all(|other| other.relay != relay) {
+            unsettled.push(UnsettledRelay { relay: relay.clone(), reason: UnsettledReason::NotReady });
+        }
+        status.set_settlement(ClusterSettlement { fingerprint, relay, unsettled });
     }
 
     fn share_level_with_cores(&self, level: HealthLevel) {
@@ -146,6 +186,13 @@ impl HealthMonitor {
 fn log_health_level(level: HealthLevel, lag_ms: u64, error: Option<String>) {
     let effect = match level {
         HealthLevel::Ready => return tracing::info!("this relay is up to date with the NATS stream"),
+        HealthLevel::MapOutdated => {
+            return tracing::error!(
+                "a key may have moved while this relay was absent, and the cluster's other relays have a different \
+                 cell map, so this relay refuses all clients; give every relay the same map and reload, or restart \
+                 this relay if it refuses that map"
+            );
+        }
         HealthLevel::NotReady => "/readyz answers 503",
         HealthLevel::Unavailable => "new requests get 503 (AEP_CLUSTER_PUBLISH_TIME)",
         HealthLevel::Isolated => "all SSE and WebSocket connections are being closed (AEP_CLUSTER_ISOLATION_TIME)",

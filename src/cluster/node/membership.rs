@@ -1,12 +1,15 @@
 //! This relay as a member of the cluster: the contents of its `Join` and its heartbeats, and when a heartbeat is due.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::map_standing::MapStanding;
 use crate::base::time::whole_ms;
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::ClaimHolder;
 use crate::cluster::cursor_issuers::new_random_cursor_tag;
-use crate::cluster::record::ClusterNote;
+use crate::cluster::record::{ClusterNote, ReportedMap};
+use crate::relay::Shared;
 use crate::relay::lapsed_claims::ClientTag;
 
 const TICKS_PER_BEAT: u32 = 4;
@@ -29,12 +32,29 @@ pub(super) struct Membership {
     /// Ticks since the last regular heartbeat came back. `None` while one is in flight.
     idle_ticks: Option<u32>,
     round_trip: Duration,
+    shared: Arc<Shared>,
+    map_standing: MapStanding,
 }
 
 impl Membership {
     pub(super) fn new(context: &ClusterContext) -> Self {
-        let id = context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32));
-        Self { id, tag: new_random_cursor_tag(0), lost_until_ms: None, idle_ticks: Some(0), round_trip: Duration::ZERO }
+        Self {
+            id: context.relay_id(),
+            tag: new_random_cursor_tag(0),
+            lost_until_ms: None,
+            idle_ticks: Some(0),
+            round_trip: Duration::ZERO,
+            shared: Arc::clone(&context.shared),
+            map_standing: MapStanding::Starting,
+        }
+    }
+
+    pub(super) fn map_standing(&self) -> MapStanding {
+        self.map_standing
+    }
+
+    pub(super) fn map_standing_mut(&mut self) -> &mut MapStanding {
+        &mut self.map_standing
     }
 
     pub(super) fn cursor_tag(&self) -> u16 {
@@ -71,7 +91,13 @@ impl Membership {
     pub(super) fn heartbeat_note(&self, stream: u64, updates: ClaimantUpdates) -> ClusterNote {
         let ClaimantUpdates { probe, connected, disconnected } = updates;
         let (id, lag_ms) = (self.id.clone(), whole_ms(self.round_trip));
-        ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), stream: Some(stream), probe, connected, disconnected }
+        let map = self.shared.counts.cell_status.cell().map(|cell| ReportedMap {
+            fingerprint: cell.fingerprint,
+            has_leaving_key: cell.has_leaving_key,
+            is_settled: cell.is_settled(),
+            is_unconfirmed: self.map_standing != MapStanding::Member,
+        });
+        ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), stream: Some(stream), probe, connected, disconnected, map }
     }
 
     /// Counts a tick. Returns whether a regular heartbeat is due, which then counts as in flight.

@@ -6,6 +6,7 @@ mod claim_sync;
 mod core_dispatch;
 mod gaps;
 mod health;
+mod map_standing;
 mod membership;
 mod old_record_indexing;
 mod questions;

@@ -340,6 +340,7 @@ impl ArchiveWorker {
             self.shared.principals().set_history_bytes(shares);
         }
         self.metrics.history_span_seconds.set(self.database.complete_history_age_ms(now_ms) / 1000);
+        self.shared.counts.cell_status.update_capacity(|| self.database.measure_capacity(now_ms).ok());
     }
 
     /// Commits the batches that would overtake no failed one, and answers all batches.

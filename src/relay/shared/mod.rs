@@ -4,6 +4,7 @@
 //! session limit exactly, without a lock or a scan (`ingest/session_cap.rs`).
 
 pub(crate) mod budgets;
+pub(crate) mod cell_status;
 mod operator_slots;
 pub(crate) mod owner_status;
 
@@ -33,6 +34,7 @@ use crate::relay::questions::unclaimed_sessions::UnclaimedSessions;
 use crate::relay::sibling_connections::SiblingTable;
 use crate::relay::viewer_counts::ViewerCounts;
 use budgets::Budgets;
+use cell_status::CellStatus;
 use operator_slots::OperatorSlots;
 use owner_status::{CacheAligned, OwnerStatus};
 
@@ -121,6 +123,7 @@ pub(crate) struct Counts {
     pub(crate) operator_slots: OperatorSlots,
     pub(crate) class_placement: ClassPlacement,
     pub(crate) viewers: ViewerCounts,
+    pub(crate) cell_status: CellStatus,
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
@@ -172,6 +175,7 @@ impl Shared {
                 operator_slots: OperatorSlots::default(),
                 class_placement: ClassPlacement::new(&limits, cores),
                 viewers: ViewerCounts::default(),
+                cell_status: CellStatus::default(),
             }),
             limits,
         }

@@ -44,6 +44,13 @@ impl HistoryDatabase {
         free >= log + 2 * bytes + removal + COMMIT_BYTES
     }
 
+    /// Returns by how much the database file can grow before events are refused, if the disk's free space is known.
+    pub(super) fn spare_disk_bytes(&self) -> Option<u64> {
+        // The log may grow to its full size too.
+        let reserved = self.limits.required_disk_bytes() - self.limits.bytes;
+        Some(self.directory.free_bytes()?.saturating_sub(reserved + 2 * self.limits.wal_checkpoint_bytes()))
+    }
+
     /// Empties the write-ahead log if space is short. A failure shows in the write that follows.
     pub(super) fn truncate_wal_if_disk_low(&mut self) {
         if !self.has_disk_space(0) {

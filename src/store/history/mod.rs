@@ -13,6 +13,7 @@
 mod arrival_chunks;
 mod backup;
 mod blob_encoding;
+mod capacity;
 mod checksum;
 mod disk_space;
 mod erase;

@@ -76,6 +76,11 @@ impl SegmentTable {
         now_ms.saturating_sub(self.closes_ms).max(self.doubted_ms)
     }
 
+    /// Returns the age of the segment's first event, or a lower bound if the segment has not recorded it.
+    pub(super) fn first_event_age_ms(&self, now_ms: u64) -> u64 {
+        if self.opened_ms == 0 { self.age_ms(now_ms) } else { now_ms.saturating_sub(self.opened_ms) }
+    }
+
     /// Returns the time of day at which the segment reaches the age `max_age_ms`.
     pub(super) fn aged_out_ms(&self, max_age_ms: u64) -> u64 {
         self.closes_ms.saturating_add(max_age_ms)

@@ -71,6 +71,14 @@ impl Retention {
         Ok(None)
     }
 
+    /// Returns the bytes of live sessions that the first rule removes before any other event.
+    pub(crate) fn live_bytes_evicted_first(&self) -> u64 {
+        let totals = self.totals.by_key().values();
+        let heavy_bytes = totals.clone().map(|total| total.bytes).sum::<u64>() / HEAVY_DIVISOR;
+        let live = totals.filter(|total| total.kind == SessionKind::Live);
+        live.map(|total| total.bytes).sum::<u64>().saturating_sub(heavy_bytes)
+    }
+
     /// Returns a key of the principal that caused the last removal for size, if one was singled out.
     pub(crate) fn heaviest_principal_at_last_eviction(&self) -> Option<u64> {
         self.last_heaviest
