@@ -147,7 +147,7 @@ def measure_throughput(binary: Path, load: Path, database: str, rounds: int, sec
 
 def haproxy_recipe(binary: Path, port: int, relay_ports: list[int]) -> str:
     site = output(binary, "generate", "haproxy")
-    block = MANUAL.read_text().split("```haproxy\n")[1].split("```")[0]
+    block = MANUAL.read_text().split("## Route to the active relay")[1].split("```haproxy\n")[1].split("```")[0]
     for edit in block.split('# Replace "')[1:]:
         old, new = edit.split('" with:\n')
         site = site.replace(old, new.strip())

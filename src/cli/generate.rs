@@ -35,7 +35,8 @@ pub(crate) enum GeneratedFilesKind {
     /// Generate an HAProxy reverse proxy configuration
     #[command(after_help = help("haproxy >> /etc/haproxy/haproxy.cfg"))]
     Haproxy {
-        /// Route each key to its cell by this cell map, which HAProxy reads when it starts or reloads
+        /// Route each key to its cell by this cell map, which HAProxy reads when it starts or reloads. The map must be
+        /// valid, and each cell that it names needs --relays
         #[arg(long, value_name = "FILE", requires = "cells", value_parser = parse_map_path, display_order = 1)]
         map: Option<String>,
         /// A cell's name and its relay, or the comma-separated relays of its cluster. Repeat it for each cell
@@ -94,6 +95,6 @@ fn parse_cell(text: &str) -> Result<(String, Vec<String>), &'static str> {
 fn help(example: &str) -> String {
     format!(
         "Without --output, the files are printed to standard output. With it, an existing file is never overwritten.\n\
-         The exit status is 1 if a file cannot be written.\n\nExample:\n  aep-relay generate {example}"
+         The exit status is 1 if a file cannot be generated or written.\n\nExample:\n  aep-relay generate {example}"
     )
 }

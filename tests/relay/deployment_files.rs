@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::{Http, Relay, request_bytes, require};
+use crate::support::{Http, Relay, request_bytes, require, scratch_directory};
 
 const DASHBOARD: &str = include_str!("../../src/deploy/grafana.json");
 const ALERTS: &str = include_str!("../../src/deploy/alerts.yaml");
@@ -167,25 +167,56 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
 
 #[test]
 fn haproxy_for_cells_keeps_the_settings_for_one_relay_and_checks_only_clusters() {
+    let directory = scratch_directory("haproxy-map");
+    let map = directory.join("cells.map");
+    fs::write(&map, "/ west\nacme west moving-to east by token:mover\n").unwrap();
     let generate = |flags: &str| {
-        let output = run_generate_command(&format!("haproxy {flags}").split_whitespace().collect::<Vec<_>>());
+        let output = generate_haproxy_in(&directory, flags);
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
     let plain = generate("");
     assert_eq!(plain, include_str!("../../src/deploy/haproxy.cfg"));
 
-    let cells = generate("--map cells.map --relays west=w:1 --relays east=[::1]:2,e:3 --admin-port 4");
+    // A cell may have relays before the map gives it a key.
+    let cells =
+        generate("--map cells.map --relays west=10.0.0.1:1 --relays new=n:1 --relays east=[::1]:2,e:3 --admin-port 4");
     let settings = plain.lines().filter(|line| line.starts_with(' ') && !line.trim_start().starts_with('#'));
     let changed = settings.filter(|line| !cells.contains(line)).filter_map(|line| line.split_whitespace().next());
-    assert_eq!(changed.collect::<Vec<_>>(), ["log-format", "default_backend", "server"]);
+    assert_eq!(changed.collect::<Vec<_>>(), ["log-format", "default_backend", "use_backend", "server", "server"]);
 
-    let map = std::env::current_dir().unwrap().join("cells.map");
     let (west, east) = cells.split_once("backend aep_cell_east\n").unwrap();
     assert!(west.contains(&format!("map({})", map.display())) && !west.contains("httpchk"), "{west}");
-    assert!(west.ends_with("server relay1 w:1\n\n"), "{west}");
+    assert!(west.contains("server relay1 10.0.0.1:1\n"), "{west}");
     assert!(east.contains("httpchk GET /readyz") && east.contains("check port 4 "), "{east}");
-    assert!(east.ends_with("relay1 [::1]:2\n    server relay2 e:3\n"), "{east}");
+    assert!(east.contains("relay1 [::1]:2\n    server relay2 e:3 init-addr libc,none\n"), "{east}");
+    fs::remove_dir_all(directory).unwrap();
+}
+
+fn generate_haproxy_in(directory: &Path, flags: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    command.args(["generate", "haproxy"]).args(flags.split_whitespace()).current_dir(directory).output().unwrap()
+}
+
+#[test]
+fn haproxy_for_cells_prints_nothing_unless_the_map_is_valid_and_each_cell_has_relays() {
+    let directory = scratch_directory("haproxy-refusals");
+    for (map, flags, cause) in [
+        (None, "", "cells.map: No such file"),
+        (Some("/ west\nacme\n"), "", "cells.map is invalid: line 2: expected"),
+        (Some("/ West\n"), "", "names the cell West, which has no relays"),
+        (Some("/ west\nacme east\n"), "", "add --relays east=HOST:PORT"),
+        (Some("/ west\nacme west moving-to east by token:mover\n"), "", "add --relays east=HOST:PORT"),
+        (Some("/ west\n"), "--relays west=h:2", "names the cell west twice"),
+    ] {
+        if let Some(map) = map {
+            fs::write(directory.join("cells.map"), map).unwrap();
+        }
+        let output = generate_haproxy_in(&directory, &format!("--map cells.map --relays west=h:1 {flags}"));
+        assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{map:?}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(cause), "{map:?}: {output:?}");
+    }
+    fs::remove_dir_all(directory).unwrap();
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn configurations(program: &str) -> Vec<String> {
 }
 
 /// Applies a recipe that consists of edits to the generated configuration. Returns any other recipe unchanged.
-fn complete_recipe(recipe: &str, generated: &str) -> String {
+pub(super) fn complete_recipe(recipe: &str, generated: &str) -> String {
     let Some(edits) = recipe.strip_prefix("# Replace \"") else { return recipe.to_owned() };
     let edits = edits.split("# Replace \"").map(|edit| edit.split_once("\" with:\n").unwrap());
     edits.fold(generated.to_owned(), |site, (old, new)| site.replace(old, new.trim()))

@@ -4,6 +4,7 @@
 #[cfg(feature = "cluster")]
 mod cells;
 mod client_addresses;
+mod long_connections;
 mod proxy_protocol;
 mod public_page;
 mod watch_page;
@@ -233,7 +234,7 @@ pub fn start_nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
 }
 
 fn nginx_command(directory: &Path, site: &str) -> Command {
-    let own = "daemon off; master_process off; pid nginx.pid; events {}";
+    let own = "daemon off; master_process off; pid nginx.pid; events { worker_connections 1000; }";
     let bodies = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of}; "));
     fs::write(directory.join("nginx.conf"), format!("{own} http {{ {}{site} }}", bodies.concat())).unwrap();
     let mut command = Command::new("nginx");
