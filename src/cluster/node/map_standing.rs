@@ -2,7 +2,7 @@
 //!
 //! A move waits for every member (`cluster/members.rs`). A relay is no member until its first record is in the stream,
 //! or after the others have declared it gone. It confirms an event only after the event's record has come back, and by
-//! then it has read the heartbeats of the time that it missed. If those show a move, and the others have another map,
+//! then it has read the heartbeats of the time that it missed. If those show a move, and any other has a different map,
 //! the relay refuses all clients until the maps agree.
 
 use super::ClusterNode;
@@ -50,7 +50,8 @@ impl MapStanding {
         };
         // Until a running relay has settled, it can have events in flight that only its previous map admitted.
         let applied = cell.filter(|cell| self == Self::Starting || cell.is_settled()).map(|cell| cell.fingerprint);
-        let agrees = others().next().is_none() || others().any(|map| Some(map.fingerprint) == applied);
+        // One that agrees is not enough, because it may be returning too and not know that yet.
+        let agrees = others().all(|map| Some(map.fingerprint) == applied);
         if may_have_missed_move && !agrees { Self::Outdated } else { Self::Member }
     }
 }
