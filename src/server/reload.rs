@@ -201,7 +201,7 @@ impl ConfigReloader {
             _ => Vec::new(),
         };
         if !map_refusals.is_empty() {
-            config.keep_cell_map_of(&current, &mut changed);
+            config = config.with_cell_map_of(&current, &mut changed);
         }
 
         if changed.contains(&"auth") {

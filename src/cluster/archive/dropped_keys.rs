@@ -56,6 +56,10 @@ impl DroppedKeys {
         self.sessions.values().map(|(name, _)| &**name)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes
     }

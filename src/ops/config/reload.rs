@@ -144,14 +144,14 @@ impl Config {
             changed.push("cell-map");
         }
         if self.files.is_cell_map_refused && self.files.reuses_cell_map() {
-            new.keep_cell_map_of(self, &mut changed);
+            new = new.with_cell_map_of(self, &mut changed);
         }
         new._previous_cell.clone_from(&self.cell);
         Ok((new, changed))
     }
 
     /// Undoes a reload's change of the cell map. The file watcher goes on trying the refused file.
-    pub(crate) fn keep_cell_map_of(&mut self, previous: &Self, changed: &mut Vec<&'static str>) {
+    pub(crate) fn with_cell_map_of(mut self, previous: &Self, changed: &mut Vec<&'static str>) -> Self {
         self.cell.clone_from(&previous.cell);
         self.files.is_cell_map_refused = true;
         changed.retain(|name| *name != "cell-map");
@@ -161,6 +161,7 @@ impl Config {
                 setting.clone_from(earlier);
             }
         }
+        self
     }
 }
 
