@@ -102,8 +102,7 @@ impl StreamQuestions {
 /// Returns the index of each question in a batch, with the key of its principal.
 pub(super) fn find_questions(owned: &OwnerBatch) -> Vec<(usize, u64)> {
     let questions = owned.batch.events().enumerate().filter(|(_, event)| event.kind() == REQUEST);
-    let key_at = |index| owned.publisher(index).map_or(0, |publisher| publisher.name_hash()).max(1);
-    questions.map(|(index, _)| (index, key_at(index))).collect()
+    questions.map(|(index, _)| (index, owned.question_principal_key(index).max(1))).collect()
 }
 
 impl ClusterNode {

@@ -32,10 +32,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::base::slab::slab_key;
 use crate::engine::service::{ConnId, CoreId, Group, Mail};
+use crate::ops::cells::key_of_session;
 use crate::ops::metrics::EvictionCause;
 use crate::ops::principals::PrincipalUsage;
 use crate::protocol::shares::ACTIVITY;
 
+use crate::relay::buffer::agent_hash;
 use crate::relay::cursor::ResumePoint;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
@@ -266,7 +268,12 @@ impl OwnerBatch {
     }
 
     /// Returns the key of the principal that is charged for the question at `index`.
+    ///
+    /// A moved key counts as a principal. Otherwise its questions would replace those of the mover's earlier keys.
     pub(crate) fn question_principal_key(&self, index: usize) -> u64 {
+        if self.is_copy {
+            return agent_hash(key_of_session(self.batch.event(index).session().unwrap_or_default()));
+        }
         let from_stream = if index == 0 { self.asker } else { 0 };
         self.publisher(index).map_or(from_stream, |publisher| publisher.name_hash())
     }
