@@ -47,7 +47,7 @@ def start_cell(binaries: Path, name: str, store: str) -> Iterator[tuple[Server, 
         cell_map.write_text(f"/ {name}\nacme west\n")
         flags: list[object] = ["--cell", name, "--cell-map", cell_map, "--config", jwt.write_config(directory)]
         if store == "history":
-            flags += ["--history", "--data-dir", directory / "data"]
+            flags += ["--history", "--history-age=1d", "--data-dir", directory / "data"]
         else:
             flags += ["--cluster-url", stack.enter_context(nats_server()).url, "--cluster-bytes=1GiB"]
         yield stack.enter_context(relay_server(binaries / "aep-relay", *flags)), cell_map

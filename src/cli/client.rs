@@ -227,11 +227,16 @@ pub(crate) struct MoveCommand {
     /// URL of the cell that the key moves to
     #[arg(long, value_name = "URL", value_parser = RelayUrl::parse)]
     pub(crate) to: RelayUrl,
-    /// Erase the key from the cell that it has left, once the map assigns it to the other
+    /// Only check, and change nothing. Run this before you mark the key as moving
+    #[arg(long)]
+    pub(crate) check: bool,
+    /// Erase the key from the cell that it has left, if the new owner has all of its events
     #[arg(long)]
     pub(crate) remove_old_copy: bool,
-    /// Continue although a cell reports damage or an incomplete list, an earlier copy cannot be verified, or the new
-    /// owner lacks part of the old copy
+    /// Keep the destination's events that the source lacks, as when the key was assigned before it was copied
+    #[arg(long, conflicts_with = "remove_old_copy")]
+    pub(crate) merge: bool,
+    /// Continue although this key may lose events or questions. This never makes a key fit in its destination
     #[arg(long)]
     pub(crate) accept_loss: bool,
 }
@@ -343,8 +348,9 @@ Set the relay's token with AEP_TOKEN or --token-file.
 Exit status: 0 OK, 1 WARNING (slow), 2 CRITICAL (failed or very slow), 3 UNKNOWN (access denied).";
 
 const MOVE_HELP: &str = "\
-The cell map must mark the key as moving, with the token's principal as its mover. The copy erases nothing, so you can \
-interrupt and repeat it. Exit status: 0 if the copy is verified or the old copy is erased, 1 if not.
+Begin with --check. For the copy, the cell map must mark the key as moving, with the token's principal as its mover. \
+The copy erases nothing, so you can interrupt and repeat it. Exit status: 0 if the check passes, the copy is verified \
+or the old copy is erased, 1 if not.
 
 Example:\n  aep-relay move acme --from https://relay.example/cell/west --to https://relay.example/cell/east";
 

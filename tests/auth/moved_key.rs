@@ -34,7 +34,9 @@ impl TestCell {
         let has_history = settings.iter().all(|(name, _)| *name != "AEP_CLUSTER_URL");
         let (map, config, data) = (path("map"), path("relay.toml"), path("data"));
         let mut all = vec![("AEP_CELL", name), ("AEP_CELL_MAP", &map), ("AEP_CONFIG", &config)];
-        all.extend(has_history.then_some([("AEP_HISTORY", "on"), ("AEP_DATA_DIR", &*data)]).into_iter().flatten());
+        // A cluster keeps events for a day too.
+        let history = [("AEP_HISTORY", "on"), ("AEP_DATA_DIR", &*data), ("AEP_HISTORY_AGE", "1d")];
+        all.extend(history.into_iter().filter(|_| has_history));
         let settings =
             Vec::from_iter(all.iter().chain(settings).map(|(name, value)| ((*name).into(), (*value).into())));
         Self { relay: start_relay(&settings), directory, settings }
@@ -47,8 +49,12 @@ impl TestCell {
     }
 
     pub fn restart(&mut self) {
+        self.restart_with(&[]);
+    }
+
+    pub fn restart_with(&mut self, more: &[(&str, &str)]) {
         assert!(self.relay.terminate().success());
-        self.relay = self.start_relay(&[]);
+        self.relay = self.start_relay(more);
     }
 
     /// Loads a map with this value for `acme`.
@@ -70,6 +76,21 @@ impl TestCell {
             self.relay.publish(&[event("filler/s", seqs.next().unwrap()).data(&data).build()]);
             is_done()
         });
+    }
+
+    /// Returns what the cell last measured of its store.
+    pub fn capacity(&self) -> Value {
+        self.relay.get("/cells?key=acme").json()["store"]["capacity"].take()
+    }
+
+    /// Makes a key fit again after [`Self::fill_until`].
+    fn make_room(&mut self) {
+        if self.directory.join("data/history.db").exists() {
+            self.restart_with(&[("AEP_HISTORY_BYTES", "16MiB")]);
+        } else {
+            assert_eq!(self.relay.request("DELETE", "/history?session=filler/s", &[], b"").status, 200);
+        }
+        wait_until("the cell reports the room", || self.capacity()["free_bytes"].as_u64() > Some(2 << 20));
     }
 }
 
@@ -110,6 +131,17 @@ pub fn expect_moved(from: &TestCell, to: &TestCell, flags: &[&str]) -> String {
     let output = run_move(from, to, flags);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+pub fn expect_refusal(output: Output, reason: &str) {
+    let notices = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(1) && notices.contains(reason), "{}: {notices}", output.status);
+}
+
+pub fn large_events(session: &str, count: u64, bytes: usize) -> Vec<String> {
+    let data = json!({"text": "x".repeat(bytes)}).to_string();
+    (0..count).map(|seq| event(session, seq).data(&data).build()).collect()
 }
 
 pub fn request_as_mover(cell: &TestCell, method: &str, target: &str, body: &str) -> Response {
@@ -243,14 +275,18 @@ pub fn resume(relay: &Relay, prefix: &str, cursor: &str) -> (Vec<String>, usize)
 
 /// Moves `acme` with all kinds of events from `west` to `east` and back. `west` must have a size limit of 4 MiB.
 /// `check_other_relays` gets the key's state while `east` owns it.
-pub fn move_there_and_back(west: &TestCell, east: &mut TestCell, check_other_relays: impl FnOnce(&TestCell, &Value)) {
+pub fn move_there_and_back(
+    west: &mut TestCell,
+    east: &mut TestCell,
+    check_other_relays: impl FnOnce(&TestCell, &Value),
+) {
     publish_key_with_losses(west);
-    let others = [(west, "acme-2/s"), (west, "acme"), (east, "bystander/s")];
+    let others = [(&*west, "acme-2/s"), (west, "acme"), (east, "bystander/s")];
     others.iter().for_each(|(cell, name)| cell.relay.publish(&numbered_events(name, 0..2)));
     let (state, order) = (readable_state(&west.relay), sessions_by_recency(&west.relay));
     assert_eq!(state["questions"].as_array().unwrap().len(), 3, "{state}");
     assert_losses_are_reported(&west.relay);
-    let [west_cursor, bystander_cursor] = [west, east].map(|cell| current_cursor(&cell.relay));
+    let [west_cursor, bystander_cursor] = [&*west, east].map(|cell| current_cursor(&cell.relay));
 
     assign([west, east], TO_EAST);
     assert_eq!(expect_moved(west, east, &[]), "copied and verified acme: 7 sessions, 316 events\n");
@@ -268,6 +304,7 @@ pub fn move_there_and_back(west: &TestCell, east: &mut TestCell, check_other_rel
     assert_eq!(west.relay.get("/history?erasable=1&old_copy=1&prefix=acme/").json()["names"], json!([]));
     let (state, east_cursor) = (readable_state(&east.relay), current_cursor(&east.relay));
 
+    west.make_room();
     assign([west, east], TO_WEST);
     expect_moved(east, west, &[]);
     assign([west, east], "west");
@@ -279,7 +316,7 @@ pub fn move_there_and_back(west: &TestCell, east: &mut TestCell, check_other_rel
     }
 
     expect_moved(east, west, &["--remove-old-copy"]);
-    for (cell, name) in [(west, "acme-2/s"), (west, "acme"), (east, "bystander/s")] {
+    for (cell, name) in [(&*west, "acme-2/s"), (west, "acme"), (east, "bystander/s")] {
         assert_eq!(history(&cell.relay, name)["events"].as_array().unwrap().len(), 2, "{name}");
     }
 }
@@ -325,7 +362,7 @@ fn publish_around_eviction(west: &TestCell, sessions: &[(&str, &str, &str)]) {
 
 /// Moves sessions whose losses do not end just before their first event, there and back. `west` must have a size limit
 /// of 4 MiB.
-pub fn resume_after_irregular_losses(west: &TestCell, east: &mut TestCell) {
+pub fn resume_after_irregular_losses(west: &mut TestCell, east: &mut TestCell) {
     let sessions = [
         ("acme/end-lost", "01a", ""),
         ("acme/continued", "01a", "23"),
@@ -363,6 +400,7 @@ pub fn resume_after_irregular_losses(west: &TestCell, east: &mut TestCell) {
     expect_moved(west, east, &["--remove-old-copy"]);
     check(east);
 
+    west.make_room();
     assign([west, east], TO_WEST);
     expect_moved(east, west, &[]);
     assign([west, east], "west");

@@ -1,7 +1,7 @@
 //! `aep-relay move` between two cells with a history.
 
 use std::fs;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
@@ -15,20 +15,9 @@ fn start_cells() -> [TestCell; 2] {
     ["west", "east"].map(|name| TestCell::start(name, &[]))
 }
 
-#[track_caller]
-fn expect_refusal(output: Output, reason: &str) {
-    let notices = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(1) && notices.contains(reason), "{}: {notices}", output.status);
-}
-
-fn large_events(session: &str, count: u64, bytes: usize) -> Vec<String> {
-    let data = json!({"text": "x".repeat(bytes)}).to_string();
-    (0..count).map(|seq| event(session, seq).data(&data).build()).collect()
-}
-
 #[test]
 fn a_key_reads_the_same_after_a_move_and_after_its_return() {
-    move_there_and_back(&TestCell::start("west", &SMALL), &mut TestCell::start("east", &[]), |_, _| {});
+    move_there_and_back(&mut TestCell::start("west", &SMALL), &mut TestCell::start("east", &[]), |_, _| {});
 }
 
 #[test]
@@ -38,7 +27,7 @@ fn a_repeated_move_reports_what_the_source_has_evicted_since() {
 
 #[test]
 fn a_resume_after_a_move_gets_every_event_or_a_notice() {
-    resume_after_irregular_losses(&TestCell::start("west", &SMALL), &mut TestCell::start("east", &[]));
+    resume_after_irregular_losses(&mut TestCell::start("west", &SMALL), &mut TestCell::start("east", &[]));
 }
 
 #[test]
@@ -58,6 +47,7 @@ fn the_operator_can_accept_that_the_destination_forgets_sessions_without_events(
     let name = |number| format!("acme/{number}-{}", "n".repeat(200));
     west.relay.publish(&Vec::from_iter((0..150).map(|number| event(&name(number), 0).build())));
     west.fill_until(|| history(&west.relay, &name(149))["events"] == json!([]));
+    west.relay.publish(&numbered_events("acme/kept", 0..1));
 
     assign([west, east], TO_EAST);
     expect_moved(west, east, &["--accept-loss"]);
@@ -69,8 +59,7 @@ fn a_copy_that_is_only_in_memory_does_not_replace_a_stored_one() {
     west.relay.publish(&numbered_events("acme/s", 0..2));
 
     assign([west, east], TO_EAST);
-    expect_refusal(run_move(west, east, &[]), "only in memory");
-    expect_moved(west, east, &["--accept-loss"]);
+    expect_refusal(run_move(west, east, &["--accept-loss"]), "only in memory");
     assign([west, east], "east");
     expect_refusal(run_move(west, east, &["--remove-old-copy"]), "only in memory");
 }
@@ -78,13 +67,13 @@ fn a_copy_that_is_only_in_memory_does_not_replace_a_stored_one() {
 #[test]
 fn nothing_is_copied_without_the_mark_in_both_cells_and_a_token_that_reads_everything() {
     let [west, east] = &start_cells();
-    west.relay.publish(&numbered_events("acme/s", 0..2));
-
     for (at_west, at_east) in [("west", "west"), (TO_EAST, "west"), ("west", TO_EAST), (TO_WEST, TO_WEST)] {
         west.assign(at_west);
         east.assign(at_east);
         expect_refusal(run_move(west, east, &[]), "the line `acme west moving-to east by PRINCIPAL`");
     }
+    assign([west, east], "west");
+    west.relay.publish(&numbered_events("acme/s", 0..2));
     assign([west, east], TO_EAST);
     expect_refusal(run_move(west, west, &[]), "both name the cell west");
     expect_refusal(run_move(west, east, &["--remove-old-copy"]), "the line `acme east`");
@@ -219,17 +208,6 @@ fn an_outdated_copy_at_the_destination_fails_the_move_and_can_be_removed() {
 }
 
 #[test]
-fn a_destination_that_evicts_part_of_the_copy_fails_the_move_each_time() {
-    let (west, east) = (&TestCell::start("west", &[]), &TestCell::start("east", &[("AEP_HISTORY_BYTES", "1MiB")]));
-    west.relay.publish(&large_events("acme/s", 40, 100_000));
-    assign([west, east], TO_EAST);
-
-    for _ in 0..2 {
-        expect_refusal(run_move(west, east, &[]), "its copy of acme/s differs");
-    }
-}
-
-#[test]
 fn a_full_history_does_not_single_out_the_moved_sessions() {
     let (west, east) = (&TestCell::start("west", &[]), &TestCell::start("east", &SMALL));
     let mut seqs = 0..;
@@ -239,7 +217,7 @@ fn a_full_history_does_not_single_out_the_moved_sessions() {
             east.relay.publish(&[event("bystander/busy", seq).data(&data).build()]);
         }
     };
-    fill(100);
+    fill(4);
 
     // The key takes over half of the history, and each of its sessions far less than a sixteenth.
     (0..40).for_each(|number| west.relay.publish(&large_events(&format!("acme/{number}"), 2, 30_000)));
@@ -248,7 +226,7 @@ fn a_full_history_does_not_single_out_the_moved_sessions() {
     expect_moved(west, east, &[]);
     assign([west, east], "east");
 
-    fill(100);
+    fill(196);
     let oldest_seq = || east.relay.get("/history?prefix=bystander/").json()["sessions"][0]["first"]["seq"].as_u64();
     wait_until("events from after the move are removed", || oldest_seq() > Some(110));
     assert_eq!(readable_state(&east.relay), state);
@@ -293,6 +271,7 @@ fn the_old_copy_stays_unless_the_owner_has_it_and_hooks_keep_their_state() {
     let remove = || move_command(&west.url(), &east.url(), &["--remove-old-copy"]).env("HOME", &home).output().unwrap();
 
     // The operator has skipped the copy, and the session has since reached higher positions in the new cell.
+    assign([west, east], TO_EAST);
     assign([west, east], "east");
     expect_refusal(remove(), "such as acme/s");
     east.relay.publish(&numbered_events("acme/s", 0..10));

@@ -21,7 +21,7 @@ fn start_small_history() -> TestCell {
 #[ignore = "needs nats-server"]
 fn a_key_reads_the_same_on_every_relay_of_the_cluster_that_it_has_moved_to() {
     let nats = Nats::start();
-    move_there_and_back(&start_small_history(), &mut start_cluster_cell("east", &nats, "256MiB"), |east, state| {
+    move_there_and_back(&mut start_small_history(), &mut start_cluster_cell("east", &nats, "256MiB"), |east, state| {
         // This relay copies the index, and its memory holds next to nothing.
         let mut other = east.start_relay(&[("AEP_MAX_SESSIONS", "1")]);
         wait_until("the relay is ready", || is_ready(&other));
@@ -35,7 +35,7 @@ fn a_key_reads_the_same_on_every_relay_of_the_cluster_that_it_has_moved_to() {
 #[ignore = "needs nats-server"]
 fn a_key_reads_the_same_after_it_has_left_a_full_cluster_and_returned() {
     let nats = Nats::start();
-    move_there_and_back(&start_cluster_cell("west", &nats, "4MiB"), &mut TestCell::start("east", &[]), |_, _| {});
+    move_there_and_back(&mut start_cluster_cell("west", &nats, "4MiB"), &mut TestCell::start("east", &[]), |_, _| {});
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn sessions_that_a_full_index_has_dropped_keep_their_losses_and_move_on() {
     let nats = Nats::start();
     let settings =
         [("AEP_CLUSTER_URL", &*nats.url()), ("AEP_CLUSTER_COLD_BYTES", "4MiB"), ("AEP_MAX_SESSIONS", "1"), ADMIN];
-    move_there_and_back(&start_small_history(), &mut TestCell::start("east", &settings), |east, state| {
+    move_there_and_back(&mut start_small_history(), &mut TestCell::start("east", &settings), |east, state| {
         let sessions = (0..1500).map(|number| event(&format!("bystander/{number}"), 0).build());
         east.relay.publish(&Vec::from_iter(sessions));
         assert!(east.relay.stderr().contains("more sessions than this relay can index"));
@@ -61,10 +61,10 @@ fn sessions_that_a_full_index_has_dropped_keep_their_losses_and_move_on() {
 }
 
 /// Runs `check` with a cluster as the source, and with one as the destination.
-fn from_and_to_a_cluster(check: impl Fn(&TestCell, &mut TestCell)) {
+fn from_and_to_a_cluster(check: impl Fn(&mut TestCell, &mut TestCell)) {
     let [first, second] = [Nats::start(), Nats::start()];
-    check(&start_cluster_cell("west", &first, "4MiB"), &mut TestCell::start("east", &[]));
-    check(&start_small_history(), &mut start_cluster_cell("east", &second, "256MiB"));
+    check(&mut start_cluster_cell("west", &first, "4MiB"), &mut TestCell::start("east", &[]));
+    check(&mut start_small_history(), &mut start_cluster_cell("east", &second, "256MiB"));
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Publishes a key's events at its destination, in order and in batches that are safe to send again.
 
 use super::MoveResult;
-use super::cell::{CellKey, LossEnd};
+use super::cell::CellKey;
+use super::summary::LossEnd;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder::{begin_event, finish_event};
 use crate::commands::publish::{BatchPublisher, InputEvent};
@@ -32,7 +33,7 @@ pub(super) struct CopyBatches<'a> {
 
 impl<'a> CopyBatches<'a> {
     pub(super) fn new(destination: &'a CellKey<'a>, sessions: usize) -> Self {
-        let publisher = BatchPublisher::new(&destination.link, "/events?copy=1");
+        let publisher = BatchPublisher::new(destination.link(), "/events?copy=1");
         let (batch, bytes, session, batch_sessions, first_unsequenced) = Default::default();
         let later_sessions = Some(sessions);
         Self { destination, publisher, batch, bytes, session, later_sessions, batch_sessions, first_unsequenced }

@@ -1,79 +1,88 @@
-//! `aep-relay move`: copies a marked key to another cell, or removes the old copy once the key belongs to that cell.
+//! `aep-relay move`: checks that a key can move to another cell, copies it once it is marked, or removes the old copy
+//! once the key belongs to that cell.
 //!
-//! Invariant: a copy erases nothing in either cell. A mistake in the map can name any cell as the destination, so the
-//! command reports what it did not expect to find there, and leaves it.
+//! Invariants:
+//! - A copy erases nothing in either cell. A mistake in the map can name any cell as the destination, so the command
+//!   reports what it did not expect to find there, and leaves it.
+//! - `--accept-loss` accepts only a loss of this key's events or questions. It never makes a key fit.
 
 mod batches;
+mod capacity;
 mod cell;
 mod copy;
+mod maps;
+mod plan;
+mod summary;
 
 use std::error::Error;
 use std::io::Write;
 
 use super::erase;
 use crate::cli::MoveCommand;
-use crate::client::backoff::Backoff;
+use crate::client::backoff::retry_time;
+use crate::client::print_notice;
 use crate::ops::config::Config;
-use cell::{ALL, CellKey, SessionHashes};
-
-/// How often the relays are asked whether they have applied their map. The pauses add up to about 10 seconds.
-const MAP_CHECKS_MAX: usize = 8;
+use capacity::format_size;
+use cell::CellKey;
+use maps::wait_for_maps;
+use plan::{CopyPlan, plan_copy};
+use summary::Summaries;
 
 type MoveResult<T> = Result<T, Box<dyn Error>>;
 
 pub(super) fn run(command: &MoveCommand, config: &Config, out: &mut dyn Write) -> MoveResult<u8> {
-    let source = CellKey::new(&command.from, command, config, command.remove_old_copy);
-    let destination = CellKey::new(&command.to, command, config, false);
-    check_maps(command, &source, &destination)?;
+    let source = &mut CellKey::new(&command.from, command, config);
+    let destination = &mut CellKey::new(&command.to, command, config);
+    let (from, to) = wait_for_maps(command, source, destination)?;
+    let key = &command.key;
 
     if command.remove_old_copy {
-        check_owner_has_copy(&source, &destination)?;
-        erase::erase_old_copy(&source.link, &source.prefix, out)?;
-        return Ok(0);
-    }
+        // The lists check that the token can see all of the key.
+        source.list_sessions(|_| {})?;
+        destination.list_sessions(|_| {})?;
+        let remedy = format!(
+            "unless they were erased or have expired there, load a map with the line `{key} {from} moving-to {to} by \
+             PRINCIPAL` and run move with --merge"
+        );
+        destination.check_has_events_of(source, &remedy)?;
 
-    let (sessions, events) = copy::copy_and_verify(&source, &destination)?;
-    // Without the mark, clients may have written to the source after its last read.
-    check_maps(command, &source, &destination)?;
-    writeln!(out, "copied and verified {}: {sessions} sessions, {events} events", command.key)?;
+        if command.check {
+            writeln!(out, "{to} has every event of the old copy of {key}")?;
+        } else {
+            erase::erase_old_copy(source.link(), source.prefix(), out)?;
+        }
+    } else if command.check {
+        let plan = plan_copy(command, source, destination)?;
+        warn_if_slow(&plan);
+        let (counts, size) = (count_events(&plan.sessions), format_size(plan.bytes));
+        writeln!(out, "{key} can move from {from} to {to}: {counts}, about {size} to copy")?;
+    } else {
+        let sessions = plan_copy(command, source, destination)
+            .and_then(|plan| copy::copy_and_verify(command, source, destination, plan))
+            .inspect_err(|_| {
+                print_notice(&format!(
+                    "clients cannot use {key} until a move succeeds, or you cancel it with the line `{key} {from}`"
+                ));
+            })?;
+        // Without the mark, clients may have written to the source after its last read.
+        wait_for_maps(command, source, destination)?;
+        writeln!(out, "copied and verified {key}: {}", count_events(&sessions))?;
+    }
     Ok(0)
 }
 
-/// Fails unless both relays have the map that the command needs. Waits until they have applied it.
-fn check_maps(command: &MoveCommand, source: &CellKey<'_>, destination: &CellKey<'_>) -> MoveResult<()> {
-    let mut backoff = Backoff::default();
-
-    for _ in 0..MAP_CHECKS_MAX {
-        let (from, to) = (source.fetch_assignment()?, destination.fetch_assignment()?);
-        let (owner, moving_to, line) = if command.remove_old_copy {
-            (&to.cell, None, to.cell.clone())
-        } else {
-            (&from.cell, Some(&to.cell), format!("{} moving-to {} by PRINCIPAL", from.cell, to.cell))
-        };
-
-        if from.cell == to.cell {
-            return Err(format!("--from and --to both name the cell {}", from.cell).into());
-        }
-        if let Some(other) = [&from, &to].iter().find(|it| (&it.owner, it.moving_to.as_ref()) != (owner, moving_to)) {
-            let (cell, key) = (&other.cell, &command.key);
-            return Err(format!("the cell {cell} has not loaded a map with the line `{key} {line}`").into());
-        }
-        if from.settled && to.settled {
-            return Ok(());
-        }
-        backoff.sleep(None);
-    }
-    Err("a relay is still storing events that its previous map admitted; try again".into())
+fn count_events(sessions: &Summaries) -> String {
+    format!("{} sessions, {} events", sessions.len(), sessions.values().map(|summary| summary.events).sum::<u64>())
 }
 
-/// Checks that the owner has the last event of each session of the old copy, or has evicted it. Clients may have
-/// continued the sessions there, even if they were never copied.
-fn check_owner_has_copy(old: &CellKey<'_>, owner: &CellKey<'_>) -> MoveResult<()> {
-    // This checks that the token can see all of the old copy.
-    old.list_names(|_| {})?;
-    let missing = owner.find_ends_of(&old.summarize(ALL, &SessionHashes::new(), |_| true)?)?.missing;
-    missing.first().map_or(Ok(()), |name| {
-        let count = missing.len();
-        owner.report_loss(&format!("it lacks {count} sessions of the old copy, such as {name}, or their last events"))
-    })
+/// Warns if the copy would take over half of the time for which clients retry. Loading the maps takes time too.
+fn warn_if_slow(plan: &CopyPlan) {
+    if plan.copy_time > retry_time() / 2 {
+        let [copy, list, retry] = [plan.copy_time, plan.list_time, retry_time()].map(|time| time.as_secs());
+        print_notice(&format!(
+            "warning: the copy may take {copy} s, of which {list} s find the key's sessions, but clients give up after \
+             {retry} s; pause them, or raise the mover's read-rate, or raise a cluster's cluster-cold-bytes so that it \
+             need not search its stream"
+        ));
+    }
 }
