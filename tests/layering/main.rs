@@ -46,6 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "wire",
             "base",
             "limits",
+            "ops::cell_report",
             "ops::clock",
             "ops::https_client_tls",
             "ops::metrics",
@@ -53,7 +54,19 @@ const ARROWS: &[(&str, &[&str])] = &[
             "ops::tls",
         ],
     ),
-    ("protocol", &["engine::service", "wire", "base", "limits", "ops::cells", "ops::metrics", "ops::principals"]),
+    (
+        "protocol",
+        &[
+            "engine::service",
+            "wire",
+            "base",
+            "limits",
+            "ops::cell_report",
+            "ops::cells",
+            "ops::metrics",
+            "ops::principals",
+        ],
+    ),
     ("cluster", &["relay", "engine::service", "engine::spawn", "wire", "base", "limits", "ops"]),
     (
         "auth",
@@ -107,6 +120,7 @@ const PROTOCOL_SEES: &[&str] = &["protocol", "engine::service", "wire", "base", 
 
 /// Further imports that only one protocol is allowed.
 const BESIDES: &[(&str, &str)] = &[
+    ("relay", "ops::cell_report"),
     ("relay", "ops::cells"),
     ("relay", "ops::principals"),
     ("relay", "store::history"),
