@@ -1,5 +1,6 @@
 //! Refuses the requests, subscriptions and events that name a key of another cell, or a moving key
-//! (`docs/reference/cells.md`). `cell_connections.rs` applies a new map to the open connections.
+//! (`docs/reference/cells.md`). `cell_connections.rs` applies a new map to the open connections, and
+//! `unowned_keys.rs` limits the reads that name no key.
 //!
 //! Only a client's input is checked, so a relay of a cluster keeps every record that another relay has accepted.
 
@@ -13,12 +14,13 @@ use crate::protocol::refusal::{HttpCode, Refusal};
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::erase::asks_for_erasable_names;
 use crate::relay::error::ErrorCode;
-use crate::relay::event::{Attribute, Event};
+use crate::relay::event::Event;
 use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::shared::Shared;
 use crate::relay::stream_params;
+use crate::relay::unowned_keys::keys_of_filter;
 
 const MOVING: &str = "the key is moving to another cell; retry later";
 const RESERVED_TYPE: &str = "type: only `aep-relay move` may publish an event of this type";
@@ -62,11 +64,6 @@ pub(super) fn check_event(
         false if event.is_eviction_mark() => Err(Refusal::new(ErrorCode::NotGranted, RESERVED_TYPE)),
         _ => Ok(()),
     }
-}
-
-/// Returns the keys of the sessions that a filter names, apart from those in its grants.
-pub(super) fn keys_of_filter(filter: &Filter) -> impl Iterator<Item = &str> {
-    filter.texts(Attribute::Session).unwrap_or_default().iter().map(|session| key_of_session(session))
 }
 
 /// Checks the keys that a read names in its filter and in `named`.

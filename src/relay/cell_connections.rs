@@ -18,12 +18,13 @@ use crate::protocol::conn_map::ConnMap;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
 use crate::relay::Relay;
-use crate::relay::cell_access::{check_key, keys_of_filter};
+use crate::relay::cell_access::check_key;
 use crate::relay::error::ErrorCode;
 use crate::relay::fanout::consumers::random_retry_ms;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::message::ClosingNotice;
 use crate::relay::ingest::IngestFence;
+use crate::relay::unowned_keys::keys_of_filter;
 
 /// The time between two steps of applying a map.
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
@@ -91,6 +92,11 @@ impl Relay {
     #[cold]
     pub(super) fn continue_applying_cell_map(&mut self, out: &mut dyn Outbox) {
         let Some(cell) = self.shared.cell.clone() else { return };
+        let is_first_step = self.cells.fence.is_none();
+        if is_first_step {
+            self.fanout.notify_of_arrived_keys(out);
+        }
+
         let mut checks = 0;
         for _ in 0..self.cells.unchecked.len() {
             let Some(conn) = self.cells.unchecked.pop_front_if(|_| checks < CHECKS_PER_STEP) else { break };

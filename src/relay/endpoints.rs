@@ -177,7 +177,8 @@ pub(super) fn build_subscription(
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
 
-    let spec = spec.restricted(principal, request.target.first_query_value_lossy("prefix").as_deref());
+    let prefix = request.target.first_query_value_lossy("prefix");
+    let spec = spec.restricted(principal, prefix.as_deref(), shared.cell.is_some());
 
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {

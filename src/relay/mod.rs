@@ -53,6 +53,7 @@ mod sibling_connections;
 #[cfg(test)]
 mod simulation;
 pub(crate) mod stream_params;
+mod unowned_keys;
 mod viewer_counts;
 mod viewers;
 pub(crate) mod websocket;
@@ -314,7 +315,8 @@ impl Relay {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let (shared, target) = (&self.shared, request.target);
                 let check = |read: HistoryRequest| {
-                    check_http_read(shared, request, read.filter(), None, principal).map(|()| read)
+                    check_http_read(shared, request, read.filter(), None, principal)
+                        .map(|()| read.within_cell(shared.cell.as_ref(), target))
                 };
                 let parsed = match endpoint {
                     ActivityEndpoint::History if erase::asks_for_erasable_names(target) => {

@@ -100,6 +100,7 @@ pub(crate) fn parse_subscription(
         warnings,
         read_limit: principal.map(Principal::read_limit),
         is_anonymous: principal.is_some_and(Principal::is_anonymous),
+        names_its_keys: false,
     })
 }
 

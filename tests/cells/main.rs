@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod cell_relay;
+mod keyless_reads;
 mod map_changes;
 mod move_checks;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]

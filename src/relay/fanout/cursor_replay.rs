@@ -170,6 +170,11 @@ impl CursorReplay {
         self.opening.is_none()
     }
 
+    /// Returns false if the consumer has asked only for the retained events, or already has a gap notice for this replay.
+    pub(super) fn expects_every_event(&self) -> bool {
+        self.opening.as_ref().is_none_or(|opening| opening.start != CursorStart::Start && opening.gap.is_none())
+    }
+
     pub(super) fn resume_point(&self) -> Option<&Arc<ResumePoint>> {
         self.opening.as_ref()?.point.as_ref()
     }

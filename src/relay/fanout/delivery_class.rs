@@ -43,6 +43,8 @@ pub(crate) struct ClassKey {
     pub(crate) cursors: Option<CursorScope>,
     /// Whether the consumers' `closing` frames list the positions that they were sent.
     pub(crate) logs_positions: bool,
+    /// Whether the relay has a map, and the requests have named every key that they can match.
+    pub(crate) names_its_keys: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -410,7 +412,14 @@ mod tests {
 
     fn class_key(filter: &str) -> ClassKey {
         let filter = Arc::new(Filter::parse(filter.as_bytes(), 100).unwrap());
-        ClassKey { filter, ceiling: Capture::Full, binding: Binding::WebSocket, cursors: None, logs_positions: true }
+        ClassKey {
+            filter,
+            ceiling: Capture::Full,
+            binding: Binding::WebSocket,
+            cursors: None,
+            logs_positions: true,
+            names_its_keys: false,
+        }
     }
 
     #[test]

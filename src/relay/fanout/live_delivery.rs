@@ -7,11 +7,13 @@
 //! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
 //! their capture ceilings.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::engine::service::audience_size::{AudienceSize, push_with_audience_size};
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
+use crate::ops::cells::key_of_session;
 use crate::protocol::broadcast_group::GroupMember;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::transport_binding::Binding;
@@ -25,6 +27,7 @@ use crate::relay::fanout::delivery_class::{ClassId, ClassKey, EventOrigin};
 use crate::relay::frames::{EventArrival, FrameEncoder};
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::mail::{FanoutBatch, SubRef};
+use crate::relay::unowned_keys::UnownedKey;
 
 #[derive(Debug, Clone, Copy)]
 struct IndividualMatch {
@@ -52,12 +55,23 @@ pub(crate) struct LiveDelivery {
     hits: Vec<IndividualMatch>,
     /// The members of the classes that match the event.
     members: usize,
+    /// The owner and last arrival number of the latest batch with withheld events.
+    withheld_batch: Option<EventArrival>,
+    /// The keys of that batch's withheld events, with the classes whose subscriptions have recorded them.
+    withheld_keys: BTreeSet<(ClassId, Box<str>)>,
 }
 
 impl LiveDelivery {
     #[must_use]
     pub(crate) fn new(core: CoreId) -> Self {
-        Self { core, candidates: Vec::new(), hits: Vec::new(), members: 0 }
+        Self {
+            core,
+            candidates: Vec::new(),
+            hits: Vec::new(),
+            members: 0,
+            withheld_batch: None,
+            withheld_keys: BTreeSet::new(),
+        }
     }
 
     /// Continues delivering a batch of live events, within the budget `slice`.
@@ -87,6 +101,10 @@ impl LiveDelivery {
             let arrived = (fanout.owner, fanout.arrival - (events - 1 - index) as u64);
             if consumers.has_cursor_subscriptions() {
                 consumers.cursor_mut().advance_owner_to(arrived.0, arrived.1);
+            }
+
+            if let Some(unowned) = consumers.classify_unowned_session(event.session()) {
+                slice.spend(self.withhold_event(out, consumers, &mut candidates, fanout, &event, unowned));
             }
 
             self.hits.clear();
@@ -129,6 +147,47 @@ impl LiveDelivery {
 
         consumers.cursor_mut().advance_owner_to(fanout.owner, fanout.arrival);
         FanoutProgress::Complete
+    }
+
+    /// Removes the classes from `candidates` that must not get an event of a key that the cell does not own. Returns the
+    /// number of subscriptions examined.
+    #[cold]
+    fn withhold_event(
+        &mut self,
+        out: &mut dyn Outbox,
+        consumers: &mut Consumers,
+        candidates: &mut Vec<ClassId>,
+        fanout: &FanoutBatch,
+        event: &Event<'_>,
+        unowned: UnownedKey,
+    ) -> usize {
+        // No subscription goes live within a batch, so a class needs one record for each of the batch's keys.
+        let batch = Some((fanout.owner, fanout.arrival));
+        if std::mem::replace(&mut self.withheld_batch, batch) != batch {
+            self.withheld_keys.clear();
+        }
+
+        let session = event.session().unwrap_or_default();
+        let mut subs = Vec::new();
+        candidates.retain(|&id| {
+            let Some(class) = consumers.delivery_classes().class(id) else { return false };
+            if class.key().names_its_keys {
+                return true;
+            }
+            if class.key().filter.matches(event) && self.withheld_keys.insert((id, key_of_session(session).into())) {
+                subs.extend(class.members().iter().map(|member| member.key));
+                subs.extend(class.individual_subscriptions());
+            }
+            false
+        });
+
+        for &sub in &subs {
+            // A subscription that is not live meets the event in its replay.
+            if consumers.subscriptions().get(sub).is_some_and(|own| own.is_live_for_owner(fanout.owner)) {
+                consumers.record_withheld_event(out, sub, session, unowned);
+            }
+        }
+        subs.len()
     }
 
     /// If the event matches a class, adds it to the class's pending frames and adds the class's individual

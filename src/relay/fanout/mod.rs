@@ -357,6 +357,11 @@ impl Fanout {
         }
     }
 
+    /// Sends the gap notices for the keys that a new map has given to this cell.
+    pub(super) fn notify_of_arrived_keys(&mut self, out: &mut dyn Outbox) {
+        self.consumers.notify_of_arrived_keys(out);
+    }
+
     /// Ends a stream or a WebSocket whose key is moving, or belongs to another cell.
     pub(super) fn close_for_cell(&mut self, out: &mut dyn Outbox, conn: ConnId, notice: ClosingNotice<'_>) {
         let code = CloseCode::TRY_AGAIN_LATER;

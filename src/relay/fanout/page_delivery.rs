@@ -19,12 +19,13 @@ use crate::relay::fanout::consumers::Consumers;
 use crate::relay::fanout::delivery_class::ClassId;
 use crate::relay::fanout::replay_dedup::{EventOrder, ReplayDedup};
 use crate::relay::fanout::replayed_events::ReplayedEventCache;
-use crate::relay::fanout::subscription::{PendingGap, Subscription};
+use crate::relay::fanout::subscription::{PendingGap, Replay, Subscription};
 use crate::relay::filter::Filter;
 use crate::relay::frames::{FrameEncoder, append_frame, cursor, message};
 use crate::relay::mail::SubRef;
 use crate::relay::mail::replay_page::{Page, PageItem, SessionGapState};
 use crate::relay::replay::visibility;
+use crate::relay::unowned_keys::UnownedKey;
 use crate::wire::http1::chunk::StreamFraming;
 
 /// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would
@@ -65,7 +66,13 @@ pub(super) struct PageDelivery<'a> {
     plain: bool,
     /// The subscription's class, if it has other subscriptions and alone decides what this one gets of an event.
     shared_class: Option<ClassId>,
+    /// Whether the subscription has named its keys, so that no event is withheld from it.
+    names_its_keys: bool,
     session: &'a str,
+    /// Why the session's events are withheld, if they are.
+    unowned: Option<UnownedKey>,
+    /// Whether the connection's other subscriptions may have missed the session's events.
+    was_withheld: bool,
     note: SessionGapState,
     /// The session's interned name, if its positions are logged.
     interned_name: Option<Arc<str>>,
@@ -103,6 +110,7 @@ impl<'a> PageDelivery<'a> {
         let ceiling = key.ceiling;
         let cursors = key.cursors.is_some();
         let filter = Arc::clone(&key.filter);
+        let names_its_keys = key.names_its_keys;
         let cursor_scope = consumers.cursor_scope(conn);
 
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
@@ -144,7 +152,10 @@ impl<'a> PageDelivery<'a> {
             coverage,
             plain,
             shared_class,
+            names_its_keys,
             session,
+            unowned: None,
+            was_withheld: false,
             note,
             interned_name,
         })
@@ -166,6 +177,7 @@ impl<'a> PageDelivery<'a> {
             match *item {
                 PageItem::Session { name, note } => self.switch_to_session(session_name(page, name), note),
                 PageItem::Covered(arrival) => self.advance_cursor(arrival),
+                PageItem::Exhausted { .. } if self.unowned.is_some() && self.replay_by_position().is_none() => {}
                 PageItem::Exhausted { earliest } => {
                     self.push_pending_frames();
                     self.report_gap_once(earliest);
@@ -182,6 +194,10 @@ impl<'a> PageDelivery<'a> {
                 }
                 PageItem::Uncached => {}
                 PageItem::Event { raw, arrival, position, placement, outline } => {
+                    if let Some(unowned) = self.unowned {
+                        self.withhold_event(unowned, position.or(placement));
+                        continue;
+                    }
                     let stored = EventOrder { arrival, placement };
                     let is_covered =
                         matches!(page.items.get(index + 1), Some(PageItem::Covered(until)) if *until == arrival);
@@ -236,6 +252,7 @@ impl<'a> PageDelivery<'a> {
     fn switch_to_session(&mut self, session: &'a str, note: SessionGapState) {
         self.session = session;
         self.note = note;
+        self.unowned = self.consumers.classify_unowned_session(Some(session)).filter(|_| !self.names_its_keys);
         self.interned_name = self.logs_positions.then(|| self.consumers.interned_session_name(session));
         if !self.plain {
             self.owner = self.owners.owner_of(session);
@@ -243,7 +260,26 @@ impl<'a> PageDelivery<'a> {
         if let Some(others) = &mut self.coverage {
             let collect = || ReplayDedup::new(self.consumers, self.conn, self.sub, self.owner);
             others.entry(self.owner).or_insert_with(collect).begin_next_session();
+            self.was_withheld = self.consumers.has_withheld_key_of(self.conn, session);
         }
+    }
+
+    /// Skips an event of a key that the cell does not own. A resume gets the notice that an erasure would cause.
+    #[cold]
+    fn withhold_event(&mut self, unowned: UnownedKey, position: Option<Position>) {
+        self.push_pending_frames();
+        self.consumers.record_withheld_event(self.out, self.sub, self.session, unowned);
+
+        let session = self.session;
+        if let (UnownedKey::Elsewhere, Some(position)) = (unowned, position)
+            && self.replay_by_position().is_some_and(|replay| !replay.announced.contains_key(session))
+        {
+            self.report_gap_once(position);
+        }
+    }
+
+    fn replay_by_position(&mut self) -> Option<&mut Replay> {
+        self.consumers.subscriptions_mut().get_mut(self.sub)?.replay_mut().filter(|own| own.resumes_from_positions())
     }
 
     /// Appends an event's frame to `pending`, unless it is a duplicate or not permitted. Returns whether it did.
@@ -273,7 +309,8 @@ impl<'a> PageDelivery<'a> {
             self.append_event(id, position.map(|at| (self.session, at)), kind, text);
         } else {
             let Ok(event) = parser.parse(raw) else { return false };
-            let others = self.coverage.as_mut().and_then(|others| others.get_mut(&self.owner));
+            let others =
+                self.coverage.as_mut().filter(|_| !self.was_withheld).and_then(|others| others.get_mut(&self.owner));
             if others.is_some_and(|others| others.is_duplicate(self.consumers, &event, stored))
                 || self.is_command_routed_to_this_consumer(&event, stored.arrival)
             {

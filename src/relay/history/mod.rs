@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
+use crate::ops::cells::Cell;
 use crate::ops::principals::ReadLimit;
 use crate::protocol::AccessRefusal;
 use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
@@ -36,6 +37,7 @@ use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
 use crate::relay::read_rate;
 use crate::relay::stream_params::{self, SubscriptionLimits};
+use crate::relay::unowned_keys::names_its_keys;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, ObjectWriter};
 use crate::wire::rfc3339;
@@ -70,6 +72,8 @@ pub(super) struct HistoryRequest {
     times: RangeInclusive<i64>,
     warnings: QueryWarnings,
     read_limit: Option<ReadLimit>,
+    /// If set, a list has only the keys that this cell owns.
+    cell: Option<Arc<Cell>>,
 }
 
 #[derive(Debug)]
@@ -201,7 +205,16 @@ impl HistoryRequest {
         let warnings = QueryWarnings::for_query(target, ReadRoute::List);
         // A publisher that only asks where to continue reads no event.
         let read_limit = principal.filter(|_| !asks_position).map(Principal::read_limit);
-        Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings, read_limit })
+        Ok(Self { filter: Arc::new(filter), ceiling, limit, publish, subject, times, warnings, read_limit, cell: None })
+    }
+
+    /// Limits a list to the cell's own keys, unless the request names its keys. The caller must check those.
+    pub(super) fn within_cell(self, cell: Option<&Arc<Cell>>, target: Target<'_>) -> Self {
+        let cell = cell.filter(|_| {
+            let [session, prefix] = ["session", "prefix"].map(|name| target.first_query_value_lossy(name));
+            session.is_none() && !names_its_keys(&self.filter, prefix.as_deref())
+        });
+        Self { cell: cell.cloned(), ..self }
     }
 
     pub(super) fn filter(&self) -> &Filter {
@@ -217,7 +230,11 @@ impl HistoryRequest {
     fn session_list_target(&self, timeline: &CursorTimeline) -> Option<HistoryTarget> {
         let (HistorySubject::Sessions(before), 1..) = (&self.subject, self.limit) else { return None };
         let before = before.map_or(u64::MAX, |(_, rank)| rank.saturating_add(timeline.arrival_offset()));
-        Some(HistoryTarget::Sessions(SessionListing { before: Some(before), ..SessionListing::default() }))
+        Some(HistoryTarget::Sessions(SessionListing {
+            cell: self.cell.clone(),
+            before: Some(before),
+            ..SessionListing::default()
+        }))
     }
 
     fn build_query(&self, target: HistoryTarget, bytes_max: usize) -> Box<HistoryQuery> {
@@ -245,7 +262,8 @@ impl HistoryRequest {
             {
                 let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.arrival_offset()));
                 let bytes_max = if listing.session.is_some() { PAGE_BYTES } else { share_bytes };
-                let target = HistoryTarget::Questions(QuestionListing { before, ..listing.clone() });
+                let target =
+                    HistoryTarget::Questions(QuestionListing { cell: self.cell.clone(), before, ..listing.clone() });
                 let mut query = self.build_query(target, bytes_max);
                 if listing.digest.is_some() {
                     // Each step discards its items, so they need no limit.

@@ -11,6 +11,7 @@ use siphasher::sip::SipHasher13;
 
 use super::name_listing::NameListing;
 use crate::engine::service::ConnId;
+use crate::ops::cells::Cell;
 use crate::relay::buffer::EventSortKey;
 use crate::relay::capture;
 use crate::relay::error::ErrorCode;
@@ -98,6 +99,8 @@ pub(crate) enum HistoryTarget {
 pub(crate) struct QuestionListing {
     /// The only session to list, if any.
     pub(crate) session: Option<Arc<str>>,
+    /// If set, only the questions of this cell's keys are listed.
+    pub(crate) cell: Option<Arc<Cell>>,
     /// The commands that the client may send. `None` if commands are disabled.
     pub(crate) commands: Option<Arc<Filter>>,
     /// The time of day, in milliseconds, by which questions count as expired.
@@ -150,6 +153,10 @@ pub(crate) fn write_answerable_member(item: &mut Vec<u8>, reason: Option<&str>) 
 /// The progress of a list of sessions. A session's *rank* orders it by its latest activity.
 #[derive(Debug, Default)]
 pub(crate) struct SessionListing {
+    /// If set, only the sessions of this cell's keys are listed.
+    pub(crate) cell: Option<Arc<Cell>>,
+    /// Whether `cell` has excluded a session.
+    pub(crate) has_met_unowned_key: bool,
     /// The rank below which sessions have not been queued yet, or `None` if no session is left.
     pub(crate) before: Option<u64>,
     /// The next sessions to read and their ranks, the next one last.

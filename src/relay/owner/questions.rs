@@ -25,6 +25,7 @@ use crate::relay::mail::{RelayMail, RelayMailQueue};
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::closing_rules::{Question, RESPONSE};
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
+use crate::relay::unowned_keys::is_unowned_session;
 use crate::wire::json::{self, ObjectWriter};
 
 /// The shortest time between two sweeps, each of which visits all questions.
@@ -190,7 +191,8 @@ fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut Histo
         let is_wanted = listing.session.as_deref().is_none_or(|wanted| wanted == session)
             && !question.has_expired(listing.now_ms)
             && query.times.contains(&question.asked_at_ms())
-            && filter.matches(&request);
+            && filter.matches(&request)
+            && !is_unowned_session(listing.cell.as_deref(), session);
         if !is_wanted {
             continue;
         }

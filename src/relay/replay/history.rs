@@ -23,6 +23,7 @@ use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
     render_event,
 };
+use crate::relay::unowned_keys::is_unowned_session;
 use crate::wire::json::ObjectWriter;
 
 /// The most sessions that a listing asks the store for at a time.
@@ -99,10 +100,17 @@ impl HistoryReader<'_, '_> {
         if listing.queue.is_empty()
             && let Some(before) = listing.before
         {
-            let count = QUEUE_SESSIONS.min(self.limit.max(16) + 1);
+            // An old copy can have many sessions in a row, which small batches would take long to pass.
+            let count =
+                if listing.has_met_unowned_key { QUEUE_SESSIONS } else { QUEUE_SESSIONS.min(self.limit.max(16) + 1) };
             SessionBatch { sessions: listing.queue, next: listing.before } =
                 self.store.newest_sessions(before, count, &mut listing.search, self.selection)?;
             listing.queue.reverse();
+
+            let found = listing.queue.len();
+            listing.queue.retain(|(_, name)| !is_unowned_session(listing.cell.as_deref(), name));
+            listing.has_met_unowned_key |= listing.queue.len() < found;
+            self.work.count_skipped_events(found - listing.queue.len());
         }
 
         while let Some((rank, name)) = listing.queue.last() {

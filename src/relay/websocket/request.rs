@@ -133,12 +133,13 @@ impl RequestContext<'_> {
             warnings: QueryWarnings::for_subscribe_frame(object, level.as_deref()),
             read_limit: self.principal.map(Principal::read_limit),
             is_anonymous: self.principal.is_some_and(Principal::is_anonymous),
+            names_its_keys: false,
         };
 
         let not_a_string = || Refusal::new(ErrorCode::InvalidFilter, "prefix: must be a string");
         let prefix =
             object.non_null_member("prefix").map(|prefix| prefix.string().ok_or_else(not_a_string)).transpose()?;
-        let spec = spec.restricted(self.principal, prefix.as_deref());
+        let spec = spec.restricted(self.principal, prefix.as_deref(), self.shared.cell.is_some());
         self.check_memory_limits(&spec)?;
         Ok(FrameRequest::Subscribe { spec, prefix_key: prefix.as_deref().and_then(key_of_prefix).map(Box::from) })
     }

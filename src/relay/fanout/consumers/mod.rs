@@ -17,6 +17,7 @@ mod membership;
 mod memory_budget;
 mod session_names;
 mod spec;
+mod withheld_events;
 mod write_queues;
 
 use std::collections::BTreeSet;
@@ -38,6 +39,7 @@ use crate::relay::shared::Shared;
 pub(crate) use closing::{REASON_SHUTDOWN, random_retry_ms};
 use session_names::SessionNames;
 pub(crate) use spec::SubscriptionSpec;
+use withheld_events::WithheldEvents;
 
 #[derive(Debug)]
 pub(crate) struct Consumers {
@@ -59,6 +61,7 @@ pub(crate) struct Consumers {
     cursor_frame: Vec<u8>,
     /// WebSockets that are not read until their replays have ended.
     paused: BTreeSet<ConnId>,
+    withheld: WithheldEvents,
     is_draining: bool,
 }
 
@@ -84,6 +87,7 @@ impl Consumers {
             owed_connections: Vec::new(),
             cursor_frame: Vec::new(),
             paused: BTreeSet::new(),
+            withheld: WithheldEvents::default(),
             is_draining: false,
         }
     }
@@ -145,8 +149,8 @@ impl Consumers {
         }
         let logs_positions = consumer.logs_positions();
 
-        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, .. } = spec;
-        let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors, logs_positions };
+        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, names_its_keys, .. } = spec;
+        let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors, logs_positions, names_its_keys };
         let before = self.classes.bytes();
         let (class, interest) = self.classes.join(key, self.shared.limits.closing_sessions_max, cores);
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
@@ -185,6 +189,7 @@ impl Consumers {
         self.flush_and_remove_from_class(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
         let subscription = self.subscriptions.remove(sub)?;
+        self.withheld.remove_subscription(subscription.conn(), sub);
         let SubscriptionFootprint { own, resume, .. } = subscription.footprint();
         self.shared.update_reserved_bytes(&self.metrics, own, 0);
         self.charge_resume_memory(resume.is_exempt, resume.bytes(), 0);

@@ -10,6 +10,7 @@ use crate::relay::fanout::subscription::{self, SubscriptionFootprint, Subscripti
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
 use crate::relay::query_warnings::QueryWarnings;
+use crate::relay::unowned_keys::names_its_keys;
 
 /// A subscription before it is registered: what the client asks for, and the client's limits.
 #[derive(Debug)]
@@ -29,16 +30,19 @@ pub(crate) struct SubscriptionSpec {
     /// The rates that limit the replay. `None` for a client without a principal.
     pub(crate) read_limit: Option<ReadLimit>,
     pub(crate) is_anonymous: bool,
+    /// Whether the relay has a map, and the request has named every key that it can match (`relay/unowned_keys.rs`).
+    pub(crate) names_its_keys: bool,
 }
 
 impl SubscriptionSpec {
-    /// Applies the client's grants and the request's `prefix`.
-    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>) -> Self {
+    /// Applies the client's grants and the request's `prefix`. The caller must check that the client may name its keys.
+    pub(crate) fn restricted(self, principal: Option<&Principal>, prefix: Option<&str>, is_in_cell: bool) -> Self {
         let Self { mut filter, mut ceiling, .. } = self;
         if let Some(readable) = GrantList::for_read_request(principal, prefix) {
             readable.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
-        Self { filter, ceiling, ..self }
+        let names_its_keys = is_in_cell && names_its_keys(&filter, prefix);
+        Self { filter, ceiling, names_its_keys, ..self }
     }
 
     pub(crate) fn uses_cursors(&self) -> bool {

@@ -135,6 +135,11 @@ impl Replay {
         })
     }
 
+    /// Returns whether the replay continues from positions, and so reports its gaps by session.
+    pub(in crate::relay::fanout) fn resumes_from_positions(&self) -> bool {
+        self.cursors.is_none() && self.notices == GapNoticeMode::BySession
+    }
+
     /// Returns the owners that a subscription's first replay reads.
     pub(in crate::relay::fanout) fn owners_to_read(&self) -> CoreMask {
         self.snapshots.cores()
