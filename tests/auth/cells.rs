@@ -57,10 +57,9 @@ impl West {
         });
     }
 
-    /// Returns the sessions that the cell has stored.
-    fn stored_sessions(&self) -> Vec<String> {
-        let list = self.auth.relay.get("/history").json();
-        list["sessions"].as_array().unwrap().iter().map(|entry| entry["session"].as_str().unwrap().into()).collect()
+    /// Returns the number of sessions that the cell has stored. A list would omit those of other cells' keys.
+    fn stored_session_count(&self) -> u64 {
+        self.auth.relay.healthz_counter("sessions")
     }
 
     fn socket(&self, token: &str, fields: &[(&str, &str)]) -> Ws {
@@ -169,7 +168,7 @@ fn every_request_that_names_a_refused_key_is_refused_and_stores_nothing() {
         assert_eq!(stream.status, 200);
         assert_stream_closing(&stream.body, owner);
     }
-    assert_eq!(west.stored_sessions(), [""; 0]);
+    assert_eq!(west.stored_session_count(), 0);
     assert!(west.auth.relay.metric_sum("rejected", "wrong-cell") > 0);
 }
 
@@ -263,7 +262,7 @@ fn a_websocket_is_closed_at_a_refused_key_and_nothing_after_it_counts() {
         ws.send_text(r#"{"type":"hello","versions":["0.1"]}"#);
         expect_closing(&mut ws, owner);
     }
-    assert_eq!(west.stored_sessions(), [""; 0]);
+    assert_eq!(west.stored_session_count(), 0);
 }
 
 #[test]
@@ -388,7 +387,8 @@ fn only_a_cell_that_a_key_has_left_accepts_old_copy() {
     assert_eq!(old_events.next_message().json()["session"], "acme/s");
     assert_eq!(west.auth.request_and_read_response(&token, &list, "").json()["names"], json!(["acme/s"]));
     assert_eq!(west.auth.request_and_read_response(&token, &erase, "").json()["erased"], true);
-    assert_eq!(west.stored_sessions(), ["own/s"]);
+    assert_eq!(west.auth.request_and_read_response(&token, &list, "").json()["names"], json!([]));
+    assert_eq!(west.auth.relay.get("/history").json()["sessions"][0]["session"], "own/s");
     assert_eq!(plain.request_status(MAIN, "GET /cells?key=a"), 404);
     assert!(plain.relay.fetch_healthz()["cell"].is_null());
 }
