@@ -300,6 +300,10 @@ fn a_reload_closes_exactly_the_connections_of_the_key_that_it_marks_or_takes_awa
         assert_eq!(by_prefix.read_response_head().status, 200);
         let mut whole_cell = west.auth.open_stream(MAIN, &[]);
 
+        // Without a mark, the relay gives up only a key without events. The claims outlast the erasure.
+        for number in 0..6 {
+            assert_eq!(west.auth.request_status(MAIN, &format!("DELETE /history?session=acme/{number}")), 200);
+        }
         west.reassign_acme(&format!("/ west\nfar east\n{line}\n"));
         closed.iter_mut().for_each(|ws| expect_closing(ws, owner));
         open.iter_mut().for_each(Ws::sync_with_ping);
@@ -356,6 +360,7 @@ fn only_a_cell_that_a_key_has_left_accepts_old_copy() {
     };
     let west = West::start("/ west\n");
     west.auth.relay.publish(&["acme/s", "own/s"].map(|session| event(session, 1).build()));
+    west.reassign_acme("/ west\nacme west moving-to east by token:one\n");
     west.reassign_acme(&format!("{MAP}acme east\n"));
     let plain = AuthRelay::start_with(AuthFiles::new(), "", |options| _ = options.token(MAIN));
 
