@@ -142,5 +142,5 @@ fn content_security_policy_allows_exactly_the_page_content() {
     let names = markup.split([' ', '\n']).filter_map(|word| word.split_once('=')).map(|(name, _)| name);
     let inline: Vec<&str> = names.filter(|name| *name == "style" || name.starts_with("on")).collect();
     assert!(inline.is_empty(), "the policy would stop {inline:?}");
-    assert!(html.len() <= 316 << 10, "{} bytes", html.len());
+    assert!(html.len() <= 320 << 10, "{} bytes", html.len());
 }

@@ -79,6 +79,8 @@ const MODULES: &[Module] = modules![
     "watch/questions/details.js",
     "watch/questions/card.js",
     "watch/questions/inbox.js",
+    "watch/sessions/evidence.js",
+    "watch/sessions/claims.js",
     "watch/sessions/activity.js",
     "watch/sessions/task.js",
     "watch/sessions/conversation.js",

@@ -6,6 +6,8 @@ import { storageKey } from "./location.js";
 
 /** The questions that the user has hidden in this browser. */
 export const DISMISSED_KEY = storageKey("dismissed");
+/** The sessions whose agent this tab has seen connected. */
+export const CLAIMS_KEY = storageKey("claims");
 /** Whether this document replaces one whose token the relay stopped accepting. */
 export const hasTokenLapsed = !!history.state?.hasTokenLapsed;
 if (hasTokenLapsed) history.replaceState({}, "");
@@ -27,6 +29,7 @@ export function endSignIn(hasTokenLapsed = false) {
   endPage();
   try {
     localStorage.removeItem(DISMISSED_KEY);
+    sessionStorage.removeItem(CLAIMS_KEY);
   } catch {
     // The browser blocks storage, so nothing is stored.
   }

@@ -12,13 +12,13 @@ import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
 import { listsLiveEvents, liveEventOwner } from "./base/live.js";
 import { SESSIONS, base, closeSockets, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
-import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
+import { PRESENCE, RESPOND } from "./base/types.js";
 import { Preview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
 import { QuestionLoss } from "./questions/loss.js";
 import { ENDINGS } from "./questions/questions.js";
 import { QuestionReader } from "./questions/reader.js";
-import { STATE_COMMANDS } from "./sessions/activity.js";
+import { MILESTONES, STATE_COMMANDS } from "./sessions/evidence.js";
 import { LISTING_RETRY, Listing } from "./sessions/listing.js";
 import { SessionLoader } from "./sessions/loader.js";
 import { SessionList } from "./sessions/sessions.js";
@@ -35,12 +35,7 @@ import { count, span } from "../shared/words.js";
 /** @import { ListedSession } from "./sessions/listing.js" */
 /** @import { AepEvent } from "../shared/event.js" */
 
-const LIFECYCLE = {
-  type: [
-    "session.started", "run.started", "attention.requested", PRESENCE,
-    ...STATE_COMMANDS, ...SUBAGENT_TYPES, ...ENDINGS.keys(),
-  ],
-};
+const LIFECYCLE = { type: [...new Set([...MILESTONES.keys(), ...STATE_COMMANDS, "attention.requested", PRESENCE, ...ENDINGS.keys()])] };
 const EXCEPT_UNSTORED = "except for agent.* events, which the relay does not store";
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
@@ -223,8 +218,10 @@ export class Follower {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
       if (filter && (code === "invalid-filter" || code === "limit-exceeded" || status === 414 || status === 431)) {
-        setText($("wrong"), `This filter was rejected: ${messageOf(error)}`);
-        return showLink("away", "not watching");
+        setText($("wrong"), `This filter was rejected, so no filter applies: ${messageOf(error)}`);
+        state.filter = undefined;
+        this.clear();
+        return this.start();
       }
       this.disconnected(`cannot list the sessions (${messageOf(error)})`);
       this.checkAccess();

@@ -72,7 +72,8 @@ function draw() {
   loadShown(listed);
   sessions.drawCoverage(follower.coverage);
   $("sessions").ariaBusy = String(follower.isBusy);
-  if ((view && session?.activity !== "ended") || sessions.needsRoster) roster.poll();
+  if (view && session?.activity !== "ended") roster.poll();
+  sessions.followRoster();
   const source = view ?? follower;
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name), source.isPartial);
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
@@ -109,8 +110,7 @@ function loadShown(listed) {
   // The page does not receive the tool calls and steps, which show that an agent works.
   if (follower.isCurrent && follower.isSplit) loader.refreshStates(selected ? [selected, ...listed] : listed);
   loader.loadSilent();
-  if (sessions.search.words.length) loader.loadForSearch(follower.listing.isLoading);
-  else loader.endSearch();
+  if (sessions.search.words.length) loader.loadForSearch(follower.listing.isLoading, follower.isSplit);
 }
 
 /** Shows the linked question, and then the others. Each step has a slow link to itself. @param {QuestionReader} reader @param {AbortSignal} signal */
@@ -246,8 +246,8 @@ function applyFilter() {
     state.filter = json ? JSON.parse(json) : undefined;
   } catch (error) {
     setText($("wrong"), error instanceof SyntaxError ? `The filter is not valid JSON: ${error.message}` : messageOf(error));
-    if (follower.client.status.state === "closed") showLink("away", "not watching");
-    return;
+    // The previous filter stays. A page that is not watching yet starts with it, so that it shows the questions.
+    if (follower.client.status.state !== "closed") return;
   }
   const { view, until } = state;
   // The field has whole seconds, and no time zone. Unless it was changed, the time from a link stays exact.
@@ -396,6 +396,7 @@ $("search").oninput = () => {
 };
 $("find").oninput = () => {
   follower.sessions.search = new Search(field("find").value);
+  follower.loader?.endSearch();
   redraw();
 };
 window.onpointerdown = () => {

@@ -90,7 +90,7 @@ fn a_cancellation_reports_a_late_reply_and_an_agent_that_has_gone() {
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_session_that_was_paused_long_ago_is_idle_in_the_list_once_its_agent_has_gone() {
+fn a_paused_session_is_disconnected_in_the_list_once_its_agent_has_gone() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = SlowAgent::start_run(&relay, 0, "a");
     let mut page = open_on_phone(&relay, "token=sesame&session=s");
@@ -99,8 +99,12 @@ fn a_session_that_was_paused_long_ago_is_idle_in_the_list_once_its_agent_has_gon
     page.navigate_to(&format!("http://{}/?list", relay.address()));
     page.wait_for_text("#sessions[aria-busy=false] .activity", "paused");
     drop(agent);
-    page.evaluate_js("const now = Date.now; Date.now = () => now() + 13 * 3_600_000; 0");
-    page.wait_for_text("#sessions .activity", "idle");
+    page.wait_for_text("#sessions .activity", "disconnected");
+
+    // The accepted pause shows that the agent was connected, even to a tab that has never seen it.
+    page.open_tab(&format!("http://{}/#token=sesame&session=s", relay.address()));
+    wait_for_activity(&mut page, "disconnected");
+    page.wait_for_text("#told", "The agent has disconnected");
 }
 
 #[test]

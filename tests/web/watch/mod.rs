@@ -14,6 +14,8 @@ mod demo;
 mod inbox;
 mod initial_load;
 #[cfg(feature = "client")]
+mod input_mistakes;
+#[cfg(feature = "client")]
 mod layout;
 mod many_sessions;
 #[cfg(feature = "cluster")]
@@ -33,6 +35,8 @@ mod questions;
 #[cfg(feature = "client")]
 mod recorded_agent_states;
 mod schema_members;
+#[cfg(feature = "client")]
+mod session_states;
 #[cfg(feature = "client")]
 mod session_summary;
 #[cfg(feature = "client")]

@@ -40,7 +40,7 @@ fn a_filter_finds_its_matches_in_all_sessions_and_drops_no_condition() {
 
     let mut page = open_on_phone(&relay, "filter=severity>%3Derror+severity%3Dinfo");
     page.wait_for_text("#wrong", "“severity>=error” and “severity=info” cannot be combined");
-    page.wait_for_text("#link", "not watching");
+    page.wait_for_text("#link", "live");
 
     apply_filter(&mut page, "severity>=error severity<=critical type=tool.failed");
     wait_for_counts(&mut page, "100 loaded (partial)");

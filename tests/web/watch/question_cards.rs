@@ -282,7 +282,7 @@ fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
         agent.send_text(question_asked_now("s", seq).agent(name).data(&data.to_string()).build());
         wait_for_element_count(&mut page, ".reply:enabled", 1);
         let placeholder = page.evaluate_js("document.querySelector('.reply:enabled').placeholder");
-        assert_eq!(placeholder, if name == "coder" { "Or reply…" } else { "Deny because…" });
+        assert_eq!(placeholder, "Deny because…");
 
         page.fill_input(".reply:enabled", "a first draft");
         page.fill_input(".reply:enabled", text);

@@ -23,7 +23,7 @@ import { verdictOf } from "./verdict.js";
 /** @import { Channel } from "../base/channel.js" */
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
-/** @import { Field } from "./fields.js" */
+/** @import { Field, Item } from "./fields.js" */
 /** @import { Question } from "./questions.js" */
 /** @import { SentAnswer } from "./verdict.js" */
 
@@ -46,6 +46,7 @@ const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
 const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
 
 const REASON_HINT = "Your text is sent only with Deny. Clear it to allow.";
+const BLANK_HINT = "Nothing was sent, because the text is blank.";
 const ENTRIES_HINT = "Every button sends what you have entered.";
 const DISMISSAL_WARNING = "The agent gets no answer, and may still be waiting for one.";
 
@@ -92,6 +93,10 @@ export class QuestionCard {
   hint = "";
   /** Whether the user has typed text that the agent would receive only with a denial. */
   hasReason = false;
+  /** The option that Enter sends with the typed text, if the request is for a permission. @type {Item | undefined} */
+  denial;
+  /** Whether the user has tried to send a blank text, and has not typed since. */
+  isBlank = false;
   /** Why the last dismissal has failed, or "". */
   dismissalError = "";
   /** @type {HTMLElement} */
@@ -214,15 +219,12 @@ export class QuestionCard {
     if (isHookPermission(request)) this.reserveReplyForDenial();
   }
 
-  /** Labels the reply as the reason for a denial, and disables Allow while it has text that Allow would drop. */
+  /** Disables Allow while it has text that Allow would drop. */
   reserveReplyForDenial() {
     const reply = /** @type {HTMLTextAreaElement | null} */ (this.controls.querySelector(".reply"));
     const allow = /** @type {HTMLButtonElement} */ (this.controls.querySelector(".grant"));
     if (!reply) return;
 
-    reply.ariaLabel = reply.title = "To deny with a reason, type it and press Enter";
-    reply.placeholder = "Deny because…";
-    reply.classList.add("reason");
     reply.oninput = () => {
       this.hasReason = reply.value.trim() !== "";
       allow.disabled = this.hasReason;
@@ -244,8 +246,12 @@ export class QuestionCard {
     const isConfirmation = this.sendsOptionAlone && !this.fields.length && options.length > 0;
     const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0 && !isConfirmation;
     if (hasReply) {
-      const hint = "Or type a reply and press Enter";
-      this.textBox = Object.assign(renderLineBox("reply", "send"), { ariaLabel: hint, title: hint, placeholder: "Or reply…" });
+      // Text alone neither grants nor refuses a permission.
+      if (data.kind === "permission") this.denial = options.find(({ id }) => REFUSES.test(id));
+      const hint = this.denial ? "To deny with a reason, type it and press Enter" : "Or type a reply and press Enter";
+      const placeholder = this.denial ? "Deny because…" : "Or reply…";
+      this.textBox = Object.assign(renderLineBox("reply", "send"), { ariaLabel: hint, title: hint, placeholder });
+      this.textBox.classList.toggle("reason", !!this.denial);
       buttons.append(this.textBox);
     } else if (!isConfirmation) {
       const shown = this.fields.length ? this.fields : [renderField({ id: "text", label: "Your answer", required: !options.length })];
@@ -259,6 +265,7 @@ export class QuestionCard {
     this.controls.append(buttons);
 
     this.controls.oninput = () => {
+      this.isBlank = false;
       // The browser keeps showing a message until the control is valid.
       for (const field of this.fields) field.validate(this.needsWholeForm);
       entriesHint.classList.toggle("shown", JSON.stringify(this.entries) !== "{}");
@@ -268,10 +275,15 @@ export class QuestionCard {
     this.controls.onkeydown = (event) => this.onKeyDown(event);
     this.element.onsubmit = (event) => {
       event.preventDefault();
-      if (this.fields.length) this.send("Your answer");
-      else if (this.hasReason) this.send("Deny", "deny");
-      else if (this.textBox?.value.trim()) this.send(hasReply ? "Your reply" : "Your answer");
-      else if (this.element.reportValidity()) this.textBox?.focus();
+      if (this.fields.length) return this.send("Your answer");
+
+      const name = this.denial ? firstLine(this.denial.label) : hasReply ? "Your reply" : "Your answer";
+      if (this.textBox?.value.trim()) return this.send(name, this.denial?.id);
+      if (!this.element.reportValidity()) return;
+
+      this.isBlank = true;
+      this.textBox?.focus();
+      this.updateStatus();
     };
   }
 
@@ -306,6 +318,7 @@ export class QuestionCard {
     const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
     this.sent.push({ name, answer, fields: this.fields, attempt: this.channel.send(name, attributes, this.attempt) });
     this.sentEntries = JSON.stringify(this.entries);
+    this.isBlank = false;
     this.updateStatus();
     // The buttons can be at the window's edge, with the status line below it. A later result must not scroll.
     this.reveal(this.status);
@@ -420,6 +433,7 @@ export class QuestionCard {
       own,
       this.dismiss.isAsking ? DISMISSAL_WARNING : obstacle,
       this.hasReason && !isDisabled && REASON_HINT,
+      this.isBlank && !isDisabled && BLANK_HINT,
       isCovered && "The request continues. Scroll to read all of it.",
     ].filter(Boolean).join(" ");
     this.status.classList.toggle("dim", !status);

@@ -1,138 +1,114 @@
 // @ts-check
-// Works out from a session's events whether its agent is working.
+// The rule for a session's state. The row, the search and the open session all show the result of `stateOf`.
+//
+// Its inputs are the session's `Evidence`, its open questions, the roster and the clock. It never guesses: a session
+// whose evidence is not read has no state.
 import { HOOK_AGENTS } from "../base/hooks.js";
-import { comparePositions, laterOf } from "../base/state.js";
-import { CANCEL, PAUSE, RESUME } from "../base/types.js";
+import { STALE_MS, comparePositions, relayNow, state } from "../base/state.js";
+import { CANCEL, PAUSE } from "../base/types.js";
+import { pastClaims } from "./claims.js";
+import { KEPT_MILESTONES } from "./evidence.js";
 /** @import { Position } from "../base/state.js" */
-/** @import { AepEvent } from "../../shared/event.js" */
+/** @import { Evidence, Mark } from "./evidence.js" */
+/** @import { Session } from "./sessions.js" */
 
-/** Maximum events remembered per session. The oldest are forgotten. */
-export const MARKS = 64;
+/** The states of a session without an open question. */
+export const EVIDENCE_STATES = ["working", "paused", "disconnected", "stalled", "idle", "failed", "ended"];
 
-/** What each type of event says about the agent. The first match counts, and other types say nothing. */
-const MEANINGS = Object.entries({
-  opened: /^session\.started$/,
-  ended: /^session\.ended$/,
-  compacted: /^session\.compacted$/,
-  started: /^run\.started$/,
-  finished: /^run\.(finished|cancelled)$/,
-  failed: /^run\.failed$/,
-  spawned: /^delegation\.subagent\.started$/,
-  joined: /^delegation\.subagent\.stopped$/,
-  work: /^(run\.step\.started|(tool|resource\..*)\.requested)$/,
-  report: /^(run\.step|tool|progress|resource)\./,
-});
-/** Of events with these meanings, only the latest is remembered. */
-const FREQUENT = ["work", "report", "compacted", "prompting"];
+/** Milliseconds without an event after which a session's agent is presumed to have stopped. */
+const SILENT_MS = 12 * 3_600_000;
 
-/** The commands that can change a session's state. */
-export const STATE_COMMANDS = [PAUSE, RESUME, CANCEL];
+/** Milliseconds without a live event after which a turn's publisher has missed several heartbeats. */
+export const HEARTBEAT_TIMEOUT = 20_000;
+
 /** Events with these meanings do not end a pause or a cancellation, since work that has begun can still report. */
-const WHILE_HALTED = ["report", "compacted", "prompting", "joined"];
-/** Maximum commands, and maximum acknowledgements, that are remembered per session. */
-const REMEMBERED_COMMANDS = 8;
+const WHILE_HALTED = ["report", "compacted", "announced", "prompting", "joined"];
 
-/** Pairs the `STATE_COMMANDS` with their acknowledgements, which name only a command's id. */
-class Controls {
-  /** The type of each command, by its id. @type {Map<string, string>} */
-  commands = new Map();
-  /** The position at which each command was accepted, by its id. @type {Map<string, Position>} */
-  acks = new Map();
-  /** The latest acceptance of a command to pause or resume. @type {Position & {isPause: boolean} | undefined} */
-  pause;
-  /** The latest acceptance of a cancellation. @type {Position | undefined} */
-  cancellation;
-  /** When the page learned of it, as a value of `performance.now()`. */
-  cancellationSeenAt = 0;
+/**
+ * @typedef {object} Activity What the agent has last reported.
+ * @property {string} phase "working", "paused", "idle", "failed" or "ended".
+ * @property {boolean} isCancelling Whether it has accepted a cancellation, and has neither reported an end nor continued.
+ * @property {boolean} hasAccepted Whether it has accepted a command since it started, which takes a connection.
+ */
 
-  /** @param {AepEvent} event A command or its acceptance. */
-  apply({ type, id, cause = "", epoch, seq }) {
-    const isAck = type === "control.accepted";
-    const key = isAck ? cause : id;
-    if (isAck) this.acks.set(key, { epoch, seq });
-    else this.commands.set(key, type);
+/** Returns "waiting", "silent", one of the `EVIDENCE_STATES`, or "" while the evidence is not read. @param {Session} session */
+export function stateOf(session) {
+  const { evidence, lastMs } = session;
+  if (session.questions.open.length) return isSilent(session) ? "silent" : "waiting";
+  if (!evidence.isRead) return "";
+  // The token may read only the live text, which does not report the end of a turn.
+  if (session.hasLiveText && !session.position) return relayNow() - lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
 
-    const [command, position] = [this.commands.get(key), this.acks.get(key)];
-    if (command && position) this.accept(command, position);
+  const { phase } = activityOf(evidence);
+  if (phase !== "working" && phase !== "paused") return phase;
+  if (hasLeft(session)) return "disconnected";
+  if (phase === "paused") return isSilent(session) ? "idle" : phase;
 
-    for (const map of [this.commands, this.acks]) if (map.size > REMEMBERED_COMMANDS) map.delete([...map.keys()][0]);
-  }
-
-  /** @param {string} type @param {Position} position */
-  accept(type, position) {
-    if (type !== CANCEL) {
-      this.pause = laterOf(this.pause, { ...position, isPause: type === PAUSE });
-    } else if (!this.cancellation || comparePositions(this.cancellation, position) < 0) {
-      this.cancellation = position;
-      this.cancellationSeenAt = performance.now();
-    }
-  }
+  // Only the time in which the page would have seen a heartbeat counts.
+  if (session.hasLiveText && Math.max(state.followedMs, session.liveReadMs) - lastMs > HEARTBEAT_TIMEOUT) return "stalled";
+  return relayNow() - lastMs > STALE_MS ? "idle" : phase;
 }
 
-/** @typedef {Position & {meaning: string, run?: string, subject?: string, isHook: boolean}} Mark */
+/** Returns whether nothing suggests that the agent still runs: no recent event, no connection, and no deadline to come. @param {Session} session */
+export function isSilent({ name, questions, lastMs, roster }) {
+  return relayNow() - lastMs > SILENT_MS && roster.lacks(name) && !questions.open.some(({ deadline }) => deadline > relayNow());
+}
 
-/** The activity of one session. Events may be applied in any order, and more than once. */
-export class Activity {
-  /** Oldest first. @type {Mark[]} */
-  marks = [];
-  /** The result for the current marks, once it has been asked for. @type {string | undefined} */
-  cached;
-  /** Set by the first of the `STATE_COMMANDS`, or the first acceptance of any command. @type {Controls | undefined} */
-  controls;
+/** Returns whether an agent stays connected while it works. Hooks and conversations connect for a part of their work. @param {Session} session */
+const keepsConnection = ({ agent, hasLiveText }) => !hasLiveText && !HOOK_AGENTS.includes(agent);
 
-  /** @param {AepEvent} event */
-  apply(event) {
-    const { type, agent, epoch, seq, run, subject, data } = event;
-    if (STATE_COMMANDS.includes(type) || type === "control.accepted") {
-      (this.controls ??= new Controls()).apply(event);
-      this.cached = undefined;
-    }
-    if (seq === undefined) return;
+/** Returns whether the roster must list a session as long as its agent runs. @param {Session} session */
+function isExpected(session) {
+  const { phase, isCancelling, hasAccepted } = activityOf(session.evidence);
+  return isCancelling || phase === "paused" || (keepsConnection(session) && (hasAccepted || pastClaims.has(session)));
+}
 
-    const isAtPrompt = type === "progress.status" && (subject === "idle_prompt" || data.phase === "idle_prompt");
-    const meaning = isAtPrompt ? "prompting" : MEANINGS.find(([, types]) => types.test(type))?.[0];
-    // An agent that compacts its context may announce its session again in the middle of a run.
-    if (!meaning || (meaning === "opened" && data.trigger === "compact")) return;
-    const mark = { epoch, seq, meaning, run, subject, isHook: HOOK_AGENTS.includes(agent) };
-    const isRival = (/** @type {Mark} */ other) =>
-      other.meaning === meaning && (FREQUENT.includes(meaning) || !comparePositions(other, mark));
-    const rival = this.marks.find(isRival);
-    if (rival && comparePositions(rival, mark) >= 0) return;
-    this.marks = this.marks.filter((other) => other !== rival);
-    this.marks.splice(this.marks.findLastIndex((other) => comparePositions(other, mark) <= 0) + 1, 0, mark);
-    if (this.marks.length > MARKS) this.marks.shift();
-    this.cached = undefined;
-  }
+/** Returns whether the roster is recent enough for a session. An older one may precede its agent's connection. @param {Session} session */
+export const hasCurrentRoster = ({ roster, evidence }) => roster.askedAt > evidence.changedAt;
 
-  /** Returns whether the agent has not restarted, or begun or ended anything, after a position. @param {Position} at */
-  isHaltedSince(at) {
-    const later = this.marks.filter((mark) => comparePositions(mark, at) >= 0);
-    return later.every(({ epoch, meaning }) => epoch === at.epoch && WHILE_HALTED.includes(meaning));
-  }
+/** Returns whether a session's agent was connected, and no longer is. @param {Session} session */
+export function hasLeft(session) {
+  const { name, roster, evidence } = session;
+  return evidence.isRead && hasCurrentRoster(session) && roster.extent === "complete" && roster.lacks(name) && isExpected(session);
+}
 
-  /** Whether the agent has accepted a pause, and has not continued since. */
-  get isPaused() {
-    const pause = this.controls?.pause;
-    return !!pause?.isPause && this.isHaltedSince(pause);
-  }
+/** Returns whether the next roster can change a session's state, or show that its agent is connected. @param {Session} session */
+export function needsRoster(session) {
+  const current = stateOf(session);
+  if (!current || !["working", "paused"].includes(activityOf(session.evidence).phase)) return false;
+  if (isExpected(session)) return true;
+  // A truncated roster is large, and never shows that an agent has left.
+  return current === "working" && keepsConnection(session) && !hasCurrentRoster(session) && session.roster.extent !== "truncated";
+}
 
-  /** Whether the agent has accepted a cancellation, and has neither reported an end nor continued since. */
-  get isCancelling() {
-    const cancellation = this.controls?.cancellation;
-    return !!cancellation && ["working", "paused"].includes(this.state) && this.isHaltedSince(cancellation);
-  }
+/** @param {Evidence} evidence @returns {Activity} */
+export function activityOf(evidence) {
+  if (evidence.conclusion) return evidence.conclusion;
 
-  /** "working", "paused", "idle", "failed" or "ended". */
-  get state() {
-    if (this.cached) return this.cached;
+  const { milestones, signals, commands } = evidence;
+  // Nothing before the latest end of the session counts.
+  const end = milestones.findLast(({ meaning }) => meaning === "ended");
+  const oldest = end ?? (milestones.length < KEPT_MILESTONES ? undefined : milestones[0]);
+  const counts = (/** @type {Position} */ position) => !oldest || comparePositions(position, oldest) >= 0;
+  const marks = [...milestones, ...signals.filter(({ meaning }) => meaning !== "started")].filter(counts).sort(comparePositions);
 
-    const activity = activityAfter(this.marks);
-    return (this.cached = activity !== "ended" && this.isPaused ? "paused" : activity);
-  }
+  const accepted = commands.flatMap(({ type, acceptance }) => (acceptance ? { ...acceptance, type } : [])).filter(counts).sort(comparePositions);
+  const laterThan = (/** @type {Position} */ at) => marks.filter((mark) => comparePositions(mark, at) >= 0);
+  const isHaltedSince = (/** @type {Position | undefined} */ at) =>
+    !!at && laterThan(at).every(({ epoch, meaning }) => epoch === at.epoch && WHILE_HALTED.includes(meaning));
+
+  let phase = phaseAfter(marks);
+  const pause = accepted.findLast(({ type }) => type !== CANCEL);
+  if (phase !== "ended" && pause?.type === PAUSE && isHaltedSince(pause)) phase = "paused";
+
+  const isCancelling = phase === "working" && isHaltedSince(accepted.findLast(({ type }) => type === CANCEL));
+  const latest = accepted.at(-1);
+  const hasAccepted = !!latest && laterThan(latest).every(({ epoch }) => epoch === latest.epoch);
+  return (evidence.conclusion = { phase, isCancelling, hasAccepted });
 }
 
 /** @param {Mark[]} marks Oldest first. */
-function activityAfter(marks) {
+function phaseAfter(marks) {
   /** The state of the main agent. A subagent can outlive the run that started it. */
   let main = "";
   /** @type {Set<string | undefined>} */
@@ -151,6 +127,7 @@ function activityAfter(marks) {
   for (const { meaning, run, subject, epoch, isHook } of marks) {
     if (epoch > latestEpoch || meaning === "opened" || meaning === "ended") for (const set of [subagents, openRuns]) set.clear();
     latestEpoch = epoch;
+    if (meaning === "announced") continue;
     if (meaning === "opened" || meaning === "ended") main = meaning === "ended" ? "ended" : "idle";
     else if (meaning === "compacted") main ||= "idle";
     else if (meaning === "prompting") main = main === "failed" || main === "ended" ? main : "idle";

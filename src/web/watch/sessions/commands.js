@@ -7,12 +7,14 @@ import { CANCEL, PAUSE, RESUME, RUN_END_TYPES } from "../base/types.js";
 import { $, el, setText } from "../../shared/elements.js";
 import { asText } from "../../shared/event.js";
 import { member } from "../../shared/words.js";
+import { hasLeft } from "./activity.js";
 /** @import { Attempt, Channel } from "../base/channel.js" */
 /** @import { Position } from "../base/state.js" */
 /** @import { Conversation } from "./conversation.js" */
 /** @import { Session } from "./sessions.js" */
 
 const ABANDONED = "Cancel run: accepted. The agent has disconnected without reporting the run's end.";
+const NO_AGENT = "The agent has disconnected, so it cannot receive commands.";
 /** Milliseconds after the start or the end of a run for which the page expects a hook's claim to follow. */
 const CLAIM_DELAY = 5000;
 
@@ -95,8 +97,11 @@ export class SessionControls {
       [`Cancel ${scope}`]: { type: CANCEL, run, data: { scope } },
     }).filter(([, { type }]) => !hasEnded && this.channel.offers(type) && !(type === CANCEL && isClaimStale));
 
-    const { failure } = this;
-    const status = failure || this.outcome;
+    const { failure, channel } = this;
+    const result = failure || this.outcome;
+    const absence = session && hasLeft(session) && !result.includes("has disconnected") && NO_AGENT;
+    const rivalry = (channel.claims?.length ?? 0) > 1 && channel.obstacle(PAUSE);
+    const status = [result, !hasEnded && (absence || rivalry)].filter(Boolean).join(" ");
     $("toolbar").hidden = !commands.length && !status;
     $("told").classList.toggle("failure", !!failure);
     setText($("told"), status);
@@ -111,12 +116,15 @@ export class SessionControls {
   /** @param {string} name @param {{type: string, run?: string}} attributes */
   button(name, attributes) {
     const send = () => {
+      if (this.attempt?.state === "sent" && this.attempt.content === JSON.stringify(attributes)) return;
+
       this.attempt = this.channel.send(name, attributes, this.attempt);
       this.sentAt = this.position;
       this.cancellation = attributes.type === CANCEL ? { ...this.position, run: attributes.run } : undefined;
       redraw();
     };
     if (attributes.type === CANCEL) return new ConfirmingButton(name, "Really cancel?", send).element;
-    return el("button", { onclick: send }, name);
+    // The agent may reply between the two clicks of a double click.
+    return el("button", { onclick: (/** @type {MouseEvent} */ { detail: clicks }) => clicks <= 1 && send() }, name);
   }
 }

@@ -12,6 +12,15 @@ import { count } from "../../shared/words.js";
 
 /** Events per request when all of a session is read. */
 export const BULK_EVENTS = 1000;
+/** Maximum bytes of a session's name in a file name. File systems allow 255 in all, and browsers add suffixes. */
+const FILE_NAME_BYTES = 200;
+
+/** Returns the name of a session's file. It keeps the letters and digits of all scripts, and emoji. @param {string} session */
+export function fileNameOf(session) {
+  const name = session.replace(/[^\p{L}\p{M}\p{N}\p{So}_-]+/gu, "_");
+  const { read } = new TextEncoder().encodeInto(name, new Uint8Array(FILE_NAME_BYTES));
+  return `${name.slice(0, read) || "session"}.jsonl`;
+}
 
 /**
  * Returns all events of one session as JSON Lines, oldest first and byte for byte.

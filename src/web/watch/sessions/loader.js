@@ -5,13 +5,15 @@ import { eventsOf, isFilterable, isFinal } from "../base/history.js";
 import { HOOK_AGENTS } from "../base/hooks.js";
 import { liveEventOwner, liveNameOf } from "../base/live.js";
 import { comparePositions, laterOf, relayNow, state } from "../base/state.js";
-import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
+import { RUN_END_TYPES } from "../base/types.js";
 import { parseEvent } from "../../shared/event.js";
-import { MARKS, STATE_COMMANDS } from "./activity.js";
+import { activityOf } from "./activity.js";
 import { Conversation, lacksContent } from "./conversation.js";
+import { KEPT_MILESTONES, MILESTONES, SIGNAL_TYPES, STATE_COMMANDS } from "./evidence.js";
 import { promptIn, quoteIn } from "./task.js";
 /** @import { RelayClient } from "../../library/client/relay-client.js" */
 /** @import { PageQuery } from "../../library/client/types.js" */
+/** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../../shared/event.js" */
 /** @import { Session, SessionList } from "./sessions.js" */
 
@@ -31,8 +33,11 @@ const TASK_EVENTS = 16;
 const QUOTE_EVENTS = 4;
 /** Milliseconds between two reads of the shown sessions' states, while the page does not receive all their events. */
 const STATE_INTERVAL = 5000;
-/** The events with which an agent that was paused begins new work. */
-const WORK_TYPES = ["run.step.started", "tool.requested", "resource.retrieval.requested"];
+/** Events per request for one session's milestones and commands. */
+const EVIDENCE_EVENTS = 100;
+const MILESTONES_AND_COMMANDS = { type: [...MILESTONES.keys(), ...STATE_COMMANDS] };
+
+/** @typedef {{session: Session, first: AepEvent, latest: AepEvent, events: number}} Ends The matches of a filter in a session. */
 
 /** @param {Session} session */
 const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
@@ -134,6 +139,10 @@ export class SessionLoader {
   unquoted = new WeakSet();
   /** The sessions whose task does not follow from their first and latest prompts. @type {WeakSet<Session>} */
   unclear = new WeakSet();
+  /** What the relay has of each session's milestones and commands. @type {WeakMap<Session, Ends>} */
+  stored = new WeakMap();
+  /** Each session's position when `readUpdates` last read its signals. @type {WeakMap<Session, Position | undefined>} */
+  updatedAt = new WeakMap();
   /** When `refreshStates` last had an effect, as a value of `performance.now()`. */
   refreshedAt = performance.now();
 
@@ -154,11 +163,13 @@ export class SessionLoader {
     this.prompts = part((batch) => this.readPrompts(batch));
     /** The runs back to the task. Few sessions need this part. */
     this.tasks = part((batch) => this.readTasks(batch), SINGLE_BATCH);
-    /** The recent runs and subagents, which can overlap. */
-    this.activities = part((batch) => this.readActivities(batch), SINGLE_BATCH);
+    /** The evidence that a request for many sessions can bring. */
+    this.outlines = part((batch) => this.readOutlines(batch));
+    /** The rest of the evidence. */
+    this.states = part((batch) => Promise.all(batch.map((session) => this.completeEvidence(session))), SINGLE_BATCH);
     /** The work that a filter hides from the page. It is read again and again, so it does not make the list busy. */
     this.updates = part((batch) => this.readUpdates(batch));
-    this.parts = [this.bounds, this.names, this.runs, this.activities];
+    this.parts = [this.bounds, this.names, this.runs, this.outlines, this.states];
     this.allParts = [...this.parts, this.prompts, this.tasks];
   }
 
@@ -173,7 +184,7 @@ export class SessionLoader {
   /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
   skip(session) {
     for (const part of this.parts) part.skip(session);
-    session.isActivityRead = true;
+    session.evidence.isRead = true;
   }
 
   /** Reads now and then what the sessions on the screen have done. @param {Session[]} listed */
@@ -220,7 +231,16 @@ export class SessionLoader {
   loadRow(session) {
     this.names.load(session);
     this.loadTask(session);
-    if (this.bounds.load(session) && !session.questions.open.length) this.activities.load(session);
+    this.bounds.load(session);
+    this.loadState(session);
+  }
+
+  /** Reads a session's evidence, unless an open question decides its state. @param {Session} session @param {keyof BATCH} [purpose] */
+  loadState(session, purpose) {
+    if (session.questions.open.length) return;
+
+    const parts = [this.bounds, this.names, this.runs, this.outlines];
+    if (parts.map((part) => part.load(session, purpose)).every(Boolean)) this.states.load(session, purpose);
   }
 
   /** Reads the sessions whose rows are on the screen, or less than a screen below it. @param {Session[]} listed */
@@ -236,8 +256,12 @@ export class SessionLoader {
     for (const session of this.sessions.byName.values()) if (session.questions.open.length && session.isSilent) this.bounds.load(session);
   }
 
-  /** Reads what a search examines, the most recently active sessions first. @param {boolean} isListing Whether more sessions are to come. */
-  loadForSearch(isListing) {
+  /**
+   * Reads what a search examines, the most recently active sessions first.
+   * @param {boolean} isListing Whether more sessions are to come.
+   * @param {boolean} lacksWork Whether the page does not receive all events, so that a state can be out of date.
+   */
+  loadForSearch(isListing, lacksWork) {
     const sessions = [...this.sessions.byName.values()].sort((a, b) => b.lastMs - a.lastMs);
     for (const part of [this.names, this.runs]) for (const session of sessions) part.load(session, "searched");
 
@@ -246,17 +270,21 @@ export class SessionLoader {
 
     for (const session of sessions) {
       this.loadTask(session, "searched");
-      // The agent may be paused.
-      if (session.work.controls) this.activities.load(session, "searched");
+      if (!session.needsStateFor(this.sessions.search)) continue;
+
+      if (!this.outlines.done.has(session)) this.updates.skip(session);
+      this.loadState(session, "searched");
+      if (lacksWork) this.updates.load(session, "searched");
     }
   }
 
-  /** Drops the reads that only a search needs. */
+  /** Drops the reads that only the previous search needs. */
   endSearch() {
-    for (const { queues } of this.allParts) queues.searched.clear();
+    for (const { queues } of [...this.allParts, this.updates]) queues.searched.clear();
+    this.updates.done = new WeakSet();
   }
 
-  /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  /** Reads and returns the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none" | "metadata"} [capture] */
   async readEnds(batch, filter, capture) {
     const ends = await this.listEnds(new Map(batch.filter(isBatchable).map((session) => [session.name, session])), filter, capture);
     for (const { session, first, latest } of ends) for (const event of [first, latest]) session.apply(event);
@@ -265,10 +293,10 @@ export class SessionLoader {
     return ends;
   }
 
-  /** Returns the first and the latest matching event for each name. @param {Map<string, Session>} names @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  /** Returns the first and the latest matching event for each name. @param {Map<string, Session>} names @param {Record<string, unknown>} filter @param {"none" | "metadata"} [capture] */
   async listEnds(names, filter, capture) {
     const { client, signal } = this;
-    /** @type {{session: Session, first: AepEvent, latest: AepEvent}[]} */
+    /** @type {Ends[]} */
     const ends = [];
     /** @type {string | null | undefined} */
     let before;
@@ -276,7 +304,7 @@ export class SessionLoader {
       const page = await client.sessions({ filter: { ...filter, session: [...names.keys()] }, capture, before, signal });
       for (const entry of page.sessions) {
         const session = names.get(entry.session);
-        if (session) ends.push({ session, first: parseEvent("", entry.first), latest: parseEvent("", entry.latest) });
+        if (session) ends.push({ session, first: parseEvent("", entry.first), latest: parseEvent("", entry.latest), events: entry.events });
       }
       before = page.next;
     }
@@ -336,36 +364,59 @@ export class SessionLoader {
   }
 
   /** @param {Session[]} batch */
-  async readActivities(batch) {
-    const filter = { type: ["session.ended", "run.started", ...STATE_COMMANDS, ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
-    const read = async (/** @type {Session} */ session) => {
-      const recent = this.readRecent(session, { filter, capture: "none" });
-      await recent.then(() => this.readControls(session)).catch(ignoreFinal);
-      session.isActivityRead = true;
-    };
-    await Promise.all(batch.map(read));
+  async readOutlines(batch) {
+    for (const session of batch) this.stored.delete(session);
+
+    const [stored] = await Promise.all([this.readEnds(batch.filter(isBatchable), MILESTONES_AND_COMMANDS, "none"), this.readSignals(batch)]);
+    for (const ends of stored) this.stored.set(ends.session, ends);
   }
 
-  /** Reads whether the agent has accepted its commands, and whether it has worked since. @param {Session} session */
-  async readControls(session) {
-    const cause = [...(session.work.controls?.commands.keys() ?? [])].filter(isFilterable);
-    if (!cause.length) return;
+  /** @param {Session[]} batch */
+  async readSignals(batch) {
+    const ends = await Promise.all(SIGNAL_TYPES.map((type) => this.readEnds(batch, { type }, "none")));
 
-    await this.readRecent(session, { filter: { type: "control.accepted", cause }, capture: "none" });
-    await this.readNewWork(session);
+    // A status may say only in its payload that the agent waits at its prompt.
+    const hasStatus = new Set(ends.flat().flatMap(({ session, latest }) => (latest.type === "progress.status" ? session : [])));
+    await this.readEnds(batch.filter((session) => hasStatus.has(session) || !isBatchable(session)), { type: "progress.status" }, "metadata");
   }
 
-  /** Reads whether an agent that has accepted a pause or a cancellation has begun anything. @param {Session} session */
-  async readNewWork(session) {
-    if (session.work.isPaused || session.work.isCancelling)
-      await this.readRecent(session, { filter: { type: WORK_TYPES }, capture: "none", limit: 1 });
+  /** Reads the milestones and commands that the requests for many sessions have left out. @param {Session} session */
+  async completeEvidence(session) {
+    const stored = this.stored.get(session);
+    this.stored.delete(session);
+    if (!stored || !session.evidence.reconcile(stored)) await this.readMilestones(session).catch(ignoreFinal);
+    session.evidence.isRead = true;
+  }
+
+  /** @param {Session} session */
+  async readMilestones(session) {
+    /** @type {AepEvent[]} */
+    const milestones = [];
+    /** @type {string | null | undefined} */
+    let before;
+    while (before !== null && milestones.length < KEPT_MILESTONES) {
+      const { events, next } = await this.readRecent(session, { filter: MILESTONES_AND_COMMANDS, capture: "none", limit: EVIDENCE_EVENTS, before });
+      milestones.push(...events.filter(({ type }) => MILESTONES.has(type)));
+      before = next;
+    }
+
+    // `names` has read the payloads of only the first and the latest start.
+    if (milestones.filter(({ type }) => type === "session.started").length > 1)
+      await this.readRecent(session, { filter: { type: "session.started" }, capture: "metadata" });
+
+    const cause = session.evidence.commands.map(({ id }) => id).filter(isFilterable);
+    if (cause.length) await this.readRecent(session, { filter: { type: "control.accepted", cause }, capture: "none" });
   }
 
   /** @param {Session[]} batch */
   async readUpdates(batch) {
     await this.readEnds(batch, {}, "none");
-    await this.readHeartbeats(batch.filter((one) => isBatchable(one) && one.work.state === "working" && !HOOK_AGENTS.includes(one.agent)));
-    for (const session of batch) await this.readNewWork(session);
+
+    const changed = new Map(batch.flatMap((one) => (this.updatedAt.get(one) === one.position ? [] : [[one, one.position]])));
+    await this.readSignals([...changed.keys()]);
+    for (const [session, position] of changed) this.updatedAt.set(session, position);
+
+    await this.readHeartbeats(batch.filter((one) => isBatchable(one) && activityOf(one.evidence).phase === "working" && !HOOK_AGENTS.includes(one.agent)));
   }
 
   /** Reads the latest live event of each session that is a conversation. @param {Session[]} batch */
@@ -378,9 +429,11 @@ export class SessionLoader {
     }
   }
 
-  /** Reads a session's latest matching events. @param {Session} session @param {PageQuery} query */
+  /** Reads and returns a session's latest matching events. @param {Session} session @param {PageQuery} query */
   async readRecent(session, query) {
-    const page = await this.client.history(session.name, { limit: MARKS, ...query, signal: this.signal });
-    for (const event of eventsOf(page)) session.apply(event);
+    const page = await this.client.history(session.name, { limit: KEPT_MILESTONES, ...query, signal: this.signal });
+    const events = eventsOf(page);
+    for (const event of events) session.apply(event);
+    return { events, next: page.next };
   }
 }

@@ -9,7 +9,9 @@ import { $, cell, el, setText } from "../../shared/elements.js";
 import { asText } from "../../shared/event.js";
 import { oneLine } from "../../shared/text.js";
 import { count, localTime, shortId, shortTime, span } from "../../shared/words.js";
-import { Activity } from "./activity.js";
+import { EVIDENCE_STATES, hasCurrentRoster, isSilent, needsRoster, stateOf } from "./activity.js";
+import { pastClaims } from "./claims.js";
+import { Evidence, STATE_COMMANDS } from "./evidence.js";
 import { TaskCandidates } from "./task.js";
 /** @import { Roster } from "../base/channel.js" */
 /** @import { Position } from "../base/state.js" */
@@ -17,12 +19,6 @@ import { TaskCandidates } from "./task.js";
 
 /** Sessions in the list at first, and those added by each press of "Show more". */
 export const SESSION_ROWS = 200;
-
-/** Milliseconds without an event after which a session's agent is presumed to have stopped. */
-const SILENT_MS = 12 * 3_600_000;
-
-/** Milliseconds without a live event after which a turn's publisher has missed several heartbeats. */
-export const HEARTBEAT_TIMEOUT = 20_000;
 
 /** The activities that come first in the list. All other sessions follow, the most recently active first. */
 const LIST_ORDER = ["waiting", "working", "paused"];
@@ -49,15 +45,13 @@ export class Session {
   label = "";
   directory = "";
   task = new TaskCandidates();
-  work = new Activity();
+  evidence = new Evidence();
   /** The highest position among the events that the page has seen. @type {Position | undefined} */
   position;
   /** Whether it is a conversation with live text. */
   hasLiveText = false;
   /** The relay's time at which the page last read its latest live event. */
   liveReadMs = -Infinity;
-  /** Whether the page has read the events from which its activity follows. Until then, `activity` is a guess. */
-  isActivityRead = false;
   firstMs = Infinity;
   lastMs = -Infinity;
   /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
@@ -80,7 +74,7 @@ export class Session {
   apply(event) {
     const { type, data, epoch, seq, ms } = event;
     // A command has no `seq`, and says nothing about the agent until that has accepted it.
-    if (seq === undefined) return this.work.apply(event);
+    if (seq === undefined) return this.evidence.apply(event);
     const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
@@ -93,7 +87,7 @@ export class Session {
       this.directory = text(data.cwd) || this.directory;
     }
     this.task.apply(event);
-    this.work.apply(event);
+    this.evidence.apply(event);
   }
 
   get shortName() {
@@ -116,57 +110,31 @@ export class Session {
     return this.name.endsWith(`aep-relay-doctor-${this.agent}`) && !this.questions.open.length;
   }
 
-  /** Whether nothing suggests that the agent still runs: no recent event, no connection, and no deadline to come. */
   get isSilent() {
-    const hasDeadline = this.questions.open.some(({ deadline }) => deadline > relayNow());
-    return relayNow() - this.lastMs > SILENT_MS && this.roster.lacks(this.name) && !hasDeadline;
-  }
-
-  /** Whether its agent has accepted a cancellation, and has disconnected without reporting an end. */
-  get isAbandoned() {
-    const { work, roster } = this;
-    // An older roster may be from before the agent connected.
-    return work.isCancelling && roster.askedAt > (work.controls?.cancellationSeenAt ?? 0) && roster.lacks(this.name);
-  }
-
-  /** Whether it is a conversation whose running turn has lost its heartbeat. Only the time in which the page would have seen one counts. */
-  get isStalled() {
-    const silence = Math.max(state.followedMs, this.liveReadMs) - this.lastMs;
-    return this.hasLiveText && !!this.position && silence > HEARTBEAT_TIMEOUT && this.work.state === "working";
-  }
-
-  /** Whether only the roster shows if its agent still runs. */
-  get needsRoster() {
-    const { work, lastMs } = this;
-    return !!work.controls && (work.isCancelling || (relayNow() - lastMs > SILENT_MS && work.state === "paused"));
+    return isSilent(this);
   }
 
   get isWaiting() {
     return this.questions.open.length > 0 && !this.isSilent;
   }
 
-  /** "waiting", "silent", "working", "paused", "disconnected", "stalled", "idle", "failed" or "ended". */
+  /** The session's state, or "" while that is not read. */
   get activity() {
-    if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
-    // Only the live text is known, which does not report the end of a turn.
-    if (this.hasLiveText && !this.position) return relayNow() - this.lastMs > HEARTBEAT_TIMEOUT ? "idle" : "working";
-    const activity = this.work.state;
-    if (this.isAbandoned) return "disconnected";
-    if (this.isStalled) return "stalled";
-    if (activity === "paused" && this.isSilent) return "idle";
-    return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
+    return stateOf(this);
   }
 
-  /** The activity as the page shows it. */
+  /** The state as the page shows it. */
   get status() {
     const { open } = this.questions;
-    if (!this.isWaiting) return this.activity;
+    if (!this.isWaiting) return this.activity || "…";
     return open.every(({ isInTerminal }) => isInTerminal) ? "Waiting in the terminal" : `${count(open.length, "question")} waiting`;
   }
 
-  /** The status, or a placeholder while that is only a guess. */
-  get knownStatus() {
-    return this.isActivityRead || this.questions.open.length ? this.status : "…";
+  /** Its place in `LIST_ORDER`, or -1. An unread session that may be working comes early, so that the page reads it. */
+  get rank() {
+    const latest = this.evidence.milestones.at(-1)?.meaning ?? "";
+    const mayWork = relayNow() - this.lastMs <= STALE_MS && !["finished", "failed", "ended"].includes(latest);
+    return LIST_ORDER.indexOf(this.activity || (mayWork ? "working" : ""));
   }
 
   /** Everything that identifies the session, one item per line. */
@@ -174,14 +142,21 @@ export class Session {
     return [this.name, this.label, this.directory, this.task.text, this.agent, this.machine].filter(Boolean).join("\n");
   }
 
-  /** What a search examines. Users also remember a session by how it began. */
+  /** What a search examines besides the state. Users also remember a session by how it began. */
   get searchText() {
-    return [this.description, this.task.first?.excerpt, this.status, this.hasLiveText ? liveNameOf(this.name) : ""].join("\n");
+    return [this.description, this.task.first?.excerpt, this.hasLiveText ? liveNameOf(this.name) : ""].join("\n");
+  }
+
+  /** Returns whether its state decides if a search finds it. @param {Search} search */
+  needsStateFor({ words }) {
+    const text = this.searchText.toLowerCase();
+    const missing = words.filter((word) => !text.includes(word));
+    return missing.length > 0 && EVIDENCE_STATES.some((name) => missing.every((word) => name.includes(word)));
   }
 
   /** Updates and returns the session's row in the list. @param {(name: string) => void} onSelect */
   render(onSelect) {
-    const { name, title, agent, machine, activity, knownStatus: status, description, lastMs } = this;
+    const { name, title, agent, machine, activity, status, description, lastMs } = this;
     const row = (this.row ??= /** @type {HTMLElement} */ (el("li", {}, el("button", { onclick: () => onSelect(name) }))));
     const button = /** @type {HTMLElement} */ (row.firstChild);
     button.ariaPressed = String(state.view?.name === name);
@@ -224,9 +199,15 @@ export class SessionList {
     return [...this.byName.values()].some(({ questions }) => questions.open.length);
   }
 
-  /** Whether the state of any session depends on the roster. */
-  get needsRoster() {
-    return this.hasQuestions || [...this.byName.values()].some(({ needsRoster }) => needsRoster);
+  /** Notes which agents are connected, and refreshes the roster if any state depends on it. */
+  followRoster() {
+    const { roster } = this;
+    const sessions = [...this.byName.values()];
+    const takesCommands = (/** @type {Session} */ { name }) =>
+      roster.bySession.get(name)?.some(({ control }) => STATE_COMMANDS.some((type) => [control?.accepts].flat().includes(type)));
+    pastClaims.add(sessions.filter((session) => hasCurrentRoster(session) && takesCommands(session)));
+
+    if (this.hasQuestions || sessions.some(needsRoster)) roster.poll();
   }
 
   /** Prepares for a new listing. */
@@ -297,10 +278,10 @@ export class SessionList {
     const all = [...this.byName.values()].filter(({ isDoctor }) => !isDoctor);
     const listed = all
       .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.isWaiting)
-      .filter((session) => !this.search.words.length || this.search.findsText(session.searchText))
+      .filter((session) => !this.search.words.length || this.search.findsText(`${session.searchText}\n${session.status}`))
       .map((session) => {
         if (state.until) return { session, rank: 0, ms: session.matchMs ?? 0 };
-        const rank = LIST_ORDER.indexOf(session.activity);
+        const { rank } = session;
         // Active sessions are ordered by their start, so that they do not swap places with every event.
         return rank < 0 ? { session, rank: LIST_ORDER.length, ms: session.lastMs } : { session, rank, ms: session.firstMs };
       });

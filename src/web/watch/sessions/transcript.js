@@ -9,7 +9,7 @@ import { $, el, setText } from "../../shared/elements.js";
 import { asCount, asText } from "../../shared/event.js";
 import { count, says, shortTime, span } from "../../shared/words.js";
 import { START_MISSING, StoredPassages, TEXT_WITHHELD, messageText } from "./passages.js";
-import { HEARTBEAT_TIMEOUT } from "./sessions.js";
+import { HEARTBEAT_TIMEOUT } from "./activity.js";
 import { SUMMARY_CHARS, plainText } from "./summary.js";
 /** @import { Search } from "../events/search.js" */
 /** @import { AepEvent } from "../../shared/event.js" */

@@ -11,9 +11,10 @@ import { $, el } from "../../shared/elements.js";
 import { parseEvent } from "../../shared/event.js";
 import { checkSignOn } from "../../shared/link.js";
 import { oneLine } from "../../shared/text.js";
+import { hasLeft } from "./activity.js";
 import { SessionControls } from "./commands.js";
 import { Conversation } from "./conversation.js";
-import { BULK_EVENTS, readDownload } from "./download.js";
+import { BULK_EVENTS, fileNameOf, readDownload } from "./download.js";
 import { LiveText } from "./streams.js";
 import { drawSummary } from "./summary.js";
 import { Timeline } from "./timeline.js";
@@ -201,7 +202,7 @@ export class SessionView {
   /** @param {Blob} file */
   save(file) {
     const href = URL.createObjectURL(file);
-    el("a", { href, download: `${this.name.replace(/[^\w-]+/g, "_").slice(0, 100) || "session"}.jsonl` }).click();
+    el("a", { href, download: fileNameOf(this.name) }).click();
     setTimeout(() => URL.revokeObjectURL(href), 60_000);
   }
 
@@ -284,7 +285,7 @@ export class SessionView {
     const { run } = this.conversation.summarize();
     const spanned = run && !run.end && !this.store.has(run.start) ? [run.start, ...events] : events;
     if (state.until) this.timeline.update(spanned, events.at(-1)?.epoch ?? 0, false, outline);
-    else this.timeline.update(spanned, session?.epoch ?? 0, !!(session?.isSilent || session?.isAbandoned || session?.isStalled), outline);
+    else this.timeline.update(spanned, session?.epoch ?? 0, !!session && (session.isSilent || session.activity === "stalled" || hasLeft(session)), outline);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.", this.isPartial);
     const { spans } = this.timeline;
     if (this.hasLoaded) this.showSummary(session);
@@ -298,7 +299,7 @@ export class SessionView {
     const failed = spans.filter((one) => one.state === "failed").length;
     const calls = events.filter(({ type }) => type === "tool.requested");
     const facts = [
-      session?.knownStatus,
+      session?.status,
       session?.agent,
       session?.machine,
       session?.directory,

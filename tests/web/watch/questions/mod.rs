@@ -218,11 +218,14 @@ fn forms_text_answers_and_commands_match_the_schemas() {
     page.click_element_with_text(".question button:enabled", "Send answer");
     assert_eq!(agent.receive_command()["data"], json!({"answer": {"text": "secret\nbranch"}}));
 
-    // A permission request takes text too, alone or as the reason for an option.
-    for (id, answer) in
-        [("text", json!({"text": "no secrets"})), ("both", json!({"option": "deny", "text": "no secrets"}))]
-    {
-        agent.emit_event("attention.requested", ("id", id), permission_data("May I?"));
+    // A request with options takes text too, alone or as the reason for an option.
+    for (id, kind, answer) in [
+        ("text", "review", json!({"text": "no secrets"})),
+        ("both", "permission", json!({"option": "deny", "text": "no secrets"})),
+    ] {
+        let mut data = permission_data("May I?");
+        data["kind"] = json!(kind);
+        agent.emit_event("attention.requested", ("id", id), data);
         wait_for_enabled_button_count(&mut page, 2);
         page.fill_input(".question .reply:enabled", "no secrets");
         if id == "text" {
