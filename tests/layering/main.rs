@@ -223,6 +223,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "client/address_race.rs",
             "client/connection.rs",
             "client/http_client.rs",
+            "commands/generate.rs",
             "engine/",
             "ops/config/mod.rs",
             "ops/config/admin_listener.rs",
