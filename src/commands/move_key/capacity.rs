@@ -45,9 +45,14 @@ impl Store {
         Ok(Self::fetch(cell)?.ok_or_else(|| cell.describe(refusal))?)
     }
 
-    /// Returns the name of this store's setting `history-SUFFIX` or `cluster-SUFFIX`.
+    /// Names this store's setting `history-SUFFIX` or `cluster-SUFFIX` for a remedy. A relay never changes an existing
+    /// NATS stream, and does not start if its setting differs from the stream's.
     fn setting(&self, suffix: &str) -> String {
-        format!("{}-{suffix}", if self.report.kind == StoreKind::Cluster { "cluster" } else { "history" })
+        if self.report.kind == StoreKind::Cluster {
+            format!("cluster-{suffix} (first raise its stream's max_{suffix} with the NATS tools)")
+        } else {
+            format!("history-{suffix}")
+        }
     }
 
     /// Returns for how many seconds the store keeps an event.
