@@ -16,6 +16,10 @@ fn start(cores: u32) -> Server {
     Server::start(|options| _ = options.token("sesame").env("AEP_CORES", cores))
 }
 
+fn start_with_custom_types(cores: u32) -> Server {
+    Server::start(|options| _ = options.token("sesame").env("AEP_CORES", cores).env("AEP_SESSION_TYPES", "open"))
+}
+
 pub fn dead_letters(server: &Server, query: &str) -> Vec<Value> {
     server.get(&format!("/aep/api/dlq?limit=1000&{query}")).json()["records"].as_array().unwrap().clone()
 }
@@ -44,7 +48,7 @@ fn marked_task() -> Value {
 #[test]
 fn event_becomes_a_dead_letter_unless_it_has_the_receiver_that_it_needs() {
     run_on_one_and_four_cores(|cores| {
-        let server = start(cores);
+        let server = start_with_custom_types(cores);
         let receivers = ["none", "unread", "stream", "best_effort", "at_least_once"];
         // Each row ends with how many of the receivers are too weak.
         let rows = [
@@ -53,10 +57,20 @@ fn event_becomes_a_dead_letter_unless_it_has_the_receiver_that_it_needs() {
             ("task.submitted", json!({"mode": "at_least_once"}), 4),
             ("task.submitted", json!({"retry": {"max_attempts": 100}}), 4),
             ("tool.call.requested", json!(null), 0),
-            ("tool.call.requested", json!({"mode": "at_least_once"}), 3),
-            ("tool.call.requested", json!({"mode": "replayable"}), 3),
-            ("tool.call.requested", json!({"mode": "at_least_once", "retry": {}}), 4),
-            ("tool.call.requested", json!({"mode": "best_effort", "retry": {}}), 4),
+            ("tool.call.requested", json!({"mode": "at_least_once"}), 4),
+            ("task.cancel.requested", json!({"mode": "replayable"}), 4),
+            ("agent.request.created", json!(null), 0),
+            ("agent.request.created", json!({"mode": "at_least_once"}), 4),
+            ("invoice.render", json!(null), 0),
+            ("invoice.render", json!({"mode": "best_effort"}), 0),
+            ("invoice.render", json!({"mode": "at_least_once"}), 4),
+            ("task.resize", json!({"mode": "replayable"}), 4),
+            ("memory.fact.added", json!(null), 0),
+            ("memory.fact.added", json!({"mode": "at_least_once"}), 3),
+            ("task.completed", json!({"mode": "replayable"}), 3),
+            ("memory.fact.added", json!({"mode": "at_least_once", "retry": {}}), 4),
+            ("memory.fact.added", json!({"mode": "best_effort", "retry": {}}), 4),
+            ("capabilities.refresh.requested", json!({"mode": "at_least_once"}), 0),
             ("session.heartbeat", json!({"mode": "at_least_once", "retry": {}}), 0),
         ];
 
@@ -133,6 +147,44 @@ fn the_guides_task_becomes_a_dead_letter_while_only_a_dashboard_watches() {
 
     assert_eq!(dashboard.expect_event("task.submitted")["id"], "t2");
     assert_eq!(dead_letters(&server, "")[0]["original_event_id"], "t2");
+}
+
+#[test]
+fn custom_task_that_only_a_dashboard_has_seen_reaches_a_worker_after_a_restart() {
+    let configure = |options: &mut Options| _ = options.token("sesame").env("AEP_SESSION_TYPES", "open");
+    let mut server = Server::start(configure);
+    let mut dashboard = Stream::open_for_new_session(&server, "dashboard");
+    server.subscribe("dashboard", &mut dashboard, json!({"types": "invoice.*"}));
+    let task = with_json_member(marked_task(), "type", "invoice.render");
+
+    assert_eq!(post(&server, "boss", None, from_ref(&task))["unmatched"], json!([{"event_index": 1}]));
+    assert_eq!(dashboard.expect_event("invoice.render")["id"], task["id"]);
+
+    server.crash_and_restart_with(configure);
+    server.open_session_and_subscribe("worker", with_json_member(at_least_once_subscription(), "types", "invoice.*"));
+    assert_eq!(redrive(&server, &dead_letters(&server, "")[0]), 202);
+    assert_eq!(Stream::open(&server, "worker").skip_to_event_type("invoice.render")["id"], task["id"]);
+}
+
+#[test]
+fn type_of_version_0_2_is_a_notification_only_in_that_version_and_unless_it_is_a_request() {
+    let server = start_with_custom_types(1);
+    let mut dashboard = Stream::open_for_new_session(&server, "dashboard");
+    server.subscribe("dashboard", &mut dashboard, json!({"types": "*"}));
+    let of_type = |kind: &str| with_json_member(marked_task(), "type", kind);
+    let in_version_0_2 = |mut event: Value| {
+        event.as_object_mut().unwrap().remove("aep_version");
+        with_json_member(event, "spec_version", "0.2")
+    };
+    let events = [
+        in_version_0_2(of_type("memory.updated")),
+        in_version_0_2(of_type("command.requested")),
+        of_type("memory.updated"),
+    ];
+
+    post(&server, "boss", None, &events);
+
+    assert_eq!(dead_events(&server, ""), events[1..]);
 }
 
 /// Follows tasks of two tenants through reposts, restarts and a redrive.

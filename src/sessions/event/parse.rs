@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use super::delivery_stamp::DeliveryStampRanges;
 use super::receipt::TrackingReceipt;
-use super::types::ADDED_IN_V02;
+use super::types::{is_standard_type, may_request_work};
 use super::{EnvelopeVersion, EventMember, MEMBERS, RequiredReceiver, SessionEvent, TextRange, TypeRule};
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
@@ -202,12 +202,12 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
     text.push_str(&more);
 
     let wants_tracking = mode.is_some_and(DeliveryMode::is_tracked);
-    let is_task = texts[EventMember::Type as usize].slice(&text) == "task.submitted";
-    let required_receiver = if retry.is_some() || (wants_tracking && is_task) {
+    let kind = texts[EventMember::Type as usize].slice(&text);
+    let required_receiver = if retry.is_some() || (wants_tracking && may_request_work(kind, version)) {
         RequiredReceiver::TrackedSubscription
     } else if wants_tracking {
         RequiredReceiver::Subscriber
-    } else if mode.is_none() && is_task {
+    } else if mode.is_none() && kind == "task.submitted" {
         RequiredReceiver::Any
     } else {
         RequiredReceiver::None
@@ -432,7 +432,7 @@ impl<'a> Envelope<'a> {
             });
         }
         let kind = self.member_text(EventMember::Type);
-        if !(types.admits(kind) || self.version == EnvelopeVersion::V02 && ADDED_IN_V02.contains(&kind)) {
+        if !(types.admits(kind) || is_standard_type(kind, self.version)) {
             let message = format!("unknown event type: {}", escape_and_truncate_for_error(kind));
             return Err(SessionProtocolError::new(ErrorCode::InvalidEventType, message));
         }

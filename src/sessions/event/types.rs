@@ -1,5 +1,7 @@
 //! The accepted event types (protocol §1).
 
+use super::EnvelopeVersion;
+
 /// Which values of `type` are accepted (`AEP_SESSION_TYPES`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum TypeRule {
@@ -19,6 +21,19 @@ impl TypeRule {
             Self::Open => is_well_formed_type(kind),
         }
     }
+}
+
+/// Returns whether a type is a standard type of the event's version.
+pub(super) fn is_standard_type(kind: &str, version: EnvelopeVersion) -> bool {
+    TypeRule::Standard.admits(kind) || version == EnvelopeVersion::V02 && ADDED_IN_V02.contains(&kind)
+}
+
+/// Returns whether events of a type may ask for work, which a subscriber that only watches would leave undone. The
+/// relay cannot know what a custom type means, so every custom type counts.
+pub(super) fn may_request_work(kind: &str, version: EnvelopeVersion) -> bool {
+    matches!(kind, "task.submitted" | "agent.request.created")
+        || kind.ends_with(".requested")
+        || !is_standard_type(kind, version)
 }
 
 fn is_well_formed_type(kind: &str) -> bool {
@@ -121,7 +136,7 @@ pub(super) const STANDARD: [&str; 84] = [
 ];
 
 /// The further standard types of version 0.2.
-pub(super) const ADDED_IN_V02: [&str; 31] = [
+const ADDED_IN_V02: [&str; 31] = [
     "adaptation.budget.adjusted",
     "adaptation.budget.established",
     "adaptation.budget.exhausted",
