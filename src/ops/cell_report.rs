@@ -68,6 +68,7 @@ pub(crate) struct StoreReport {
 /// A store's limits and usage, as of about a second ago. Sizes are in the unit of [`StorageCost`].
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct StoreCapacity {
+    /// The space in use, without the erased bytes that a history reuses before it removes any event.
     pub(crate) used_bytes: u64,
     /// What can be added before the store removes any event. `None` if it has no size limit.
     pub(crate) free_bytes: Option<u64>,

@@ -98,6 +98,28 @@ fn a_full_history_takes_as_much_as_it_reports_without_losing_a_message() {
 }
 
 #[test]
+fn a_history_reports_erased_space_as_free_and_takes_that_much_without_losing_a_message() {
+    let cell = start_history("8MiB");
+    for seqs in (0..28).map(|round| 4 * round..4 * round + 4) {
+        cell.relay.publish(&events_with_text("other/chat", seqs.clone(), 500));
+        cell.relay.publish(&events_with_text("erased/chat", seqs, 50_000));
+    }
+    cell.wait_for_capacity("the history is nearly full", |capacity| number(&capacity["free_bytes"]) < 3 * MIB / 2);
+
+    assert_eq!(cell.relay.request("DELETE", "/history?session=erased/chat", &[], b"").status, 200);
+
+    let is_free = |capacity: &Value| number(&capacity["free_bytes"]) > 6 * MIB;
+    let capacity = cell.wait_for_capacity("the erased space is free", is_free);
+    assert!(number(&capacity["used_bytes"]) < MIB && capacity["is_full"] == false, "{capacity}");
+
+    let count = number(&capacity["free_bytes"]) / (50_000 + 4096);
+    events_with_text("acme/chat", 0..count, 49_000).chunks(4).for_each(|batch| cell.relay.publish(batch));
+    let list = cell.relay.get("/history").json();
+    let counts = Vec::from_iter(list["sessions"].as_array().unwrap().iter().map(|session| number(&session["events"])));
+    assert_eq!(counts, [count, 112]);
+}
+
+#[test]
 fn a_tenant_learns_where_a_key_is_but_nothing_about_the_store() {
     let own_key = "read = [{ filter = { session = 'acme/*' } }]";
     let tokens = [("tenant", own_key), ("mover", own_key), ("reader", "read = true"), ("monitor", "inspect = true")];

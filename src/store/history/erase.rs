@@ -6,13 +6,14 @@
 //!
 //! `secure_delete` alone is not enough: when SQLite moves rows between pages, it leaves copies in their unused space.
 //! Rows of a retained segment never move, because they are only appended, and overwritten with zeros of the same
-//! length.
+//! length. Retention reuses their space later (`erased_space.rs`).
 //!
 //! After a crash, the next start finishes the erasure.
 
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::checksum::ERASED_SUM;
+use super::erased_space::record_erased_event;
 use super::index::{EventIndex, session_row};
 use super::index_blocks::IndexBlock;
 use super::limits::STEP_BYTES;
@@ -275,6 +276,7 @@ impl PendingErasure {
         let select = format!("SELECT length(json) FROM event_{first} WHERE arrival = ?1");
         let bytes =
             connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| read_u64_column(row, 0))?;
+        record_erased_event(connection, *first, bytes)?;
         Ok(RemovedAmount { events: 1, bytes })
     }
 }

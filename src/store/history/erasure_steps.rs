@@ -80,6 +80,7 @@ impl HistoryDatabase {
         let Some(erasure) = PendingErasure::load_next(&self.connection, None)? else { return Ok(false) };
         let amount = self.commit_removal(|database| erasure.run_step(&database.connection, &mut database.index))?;
         self.add_removed_amount(RemovalCause::Erasure, amount);
+        self.retention.on_erased_events_overwritten();
         Ok(true)
     }
 

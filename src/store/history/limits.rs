@@ -47,6 +47,12 @@ impl RetentionLimits {
         self.file_bytes_max().saturating_sub(self.target_segment_bytes())
     }
 
+    /// Returns the erased bytes from which a segment is thinned to reuse their space. Thinning copies the rest of the
+    /// segment, so a lower number would let small erasures cause more work than publishers wait for.
+    pub(super) fn reused_erased_bytes_min(self) -> u64 {
+        self.target_segment_bytes() / 32
+    }
+
     /// Returns the bytes of tombstones above which the oldest are dropped.
     pub(super) fn tombstone_bytes_max(self) -> u64 {
         (self.bytes / 32).min(TOMBSTONE_BYTES_MAX)

@@ -58,10 +58,13 @@ impl HistoryDatabase {
         let lag = INDEX_LAG.min((self.index.bounds().last - self.index.bounds().removed) / 8);
         Ok(self.run_partial_eviction_step()?
             || self.delete_expired()?
+            // The space of erased events can be reused only after they have been overwritten.
+            || (self.is_erasing() && self.overwrite_next_erased_events()?)
             || self.sweep_expired_entries(lag)?
             || self.drop_tombstones_over_limit()?
             || self.measure_next_segment_usage()?
-            || self.expire_by_size()?)
+            || self.expire_by_size()?
+            || self.measure_next_outdated_segment()?)
     }
 
     /// Does one step of the work that can wait until no events arrive. Returns whether there was any.

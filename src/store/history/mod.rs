@@ -17,6 +17,7 @@ mod capacity;
 mod checksum;
 mod disk_space;
 mod erase;
+mod erased_space;
 mod erasure_steps;
 mod event_digest;
 #[cfg(fuzzing)]

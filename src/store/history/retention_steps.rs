@@ -3,9 +3,12 @@
 use std::collections::HashMap;
 
 use super::HistoryDatabase;
+use super::erased_space::{ERASED_KEY, segments_with_reusable_space};
 use super::index::Sweep;
 use super::questions::StoreRemoval;
-use super::retention::{Eviction, ThinnedRange, ThinningStage, has_principals, next_unmeasured_segment};
+use super::retention::{
+    Eviction, ThinnedRange, ThinningStage, has_principals, next_outdated_segment, next_unmeasured_segment,
+};
 use super::rows::{HistoryResult, RemovalCause};
 use super::segments::SegmentTable;
 
@@ -85,13 +88,16 @@ impl HistoryDatabase {
         })
     }
 
-    /// Expires the oldest segment, or the heaviest principals' oldest events, if the database is too large. Returns
-    /// whether it did.
+    /// Takes a step to free space if the database is too large: reuses the space of erased events, or else expires the
+    /// oldest segment or the heaviest principals' oldest events. Returns whether there was work.
     pub(super) fn expire_by_size(&mut self) -> HistoryResult<bool> {
         // The newest segment stays even if it does not fit, because it holds the events that were just accepted.
         let mut segments = self.index.segments().tables().keys().copied();
         match segments.next().zip(segments.next_back()) {
             Some((oldest, newest)) if self.file_and_used_bytes()?.1 > self.limits.used_bytes_max() => {
+                if self.prepare_to_reuse_erased_space()? {
+                    return Ok(true);
+                }
                 if has_principals(&self.connection)? {
                     return self.begin_evicting_heaviest_principals(oldest, newest);
                 }
@@ -100,6 +106,15 @@ impl HistoryDatabase {
             }
             _ => Ok(false),
         }
+    }
+
+    /// Begins to thin a segment that has erased events, or measures one that may have some. Returns whether it did.
+    fn prepare_to_reuse_erased_space(&mut self) -> HistoryResult<bool> {
+        if let Some(&(segment, _)) = segments_with_reusable_space(&self.connection, self.limits)?.first() {
+            return self.begin_thinning(segment, &[ERASED_KEY]).map(|()| true);
+        }
+        // Frequent small erasures can outdate segments faster than they are measured, which must not stop eviction.
+        Ok(!self.retention.has_fallen_behind(self.limits) && self.measure_next_outdated_segment()?)
     }
 
     /// Expires the segments up to the one that begins at `last`.
@@ -160,9 +175,18 @@ impl HistoryDatabase {
         }
 
         let Some(first) = next_unmeasured_segment(&self.connection)? else { return Ok(false) };
+        self.measure_closed_segment(first).map(|()| true)
+    }
+
+    /// Measures a segment again after an erasure. Returns whether there was one.
+    pub(super) fn measure_next_outdated_segment(&mut self) -> HistoryResult<bool> {
+        let Some(first) = next_outdated_segment(&self.connection)? else { return Ok(false) };
+        self.measure_closed_segment(first).map(|()| true)
+    }
+
+    fn measure_closed_segment(&mut self, first: u64) -> HistoryResult<()> {
         self.commit_removal(|database| database.retention.measure_closed_segment(&database.connection, first))?;
-        self.retention.on_segment_measured(&self.connection, first)?;
-        Ok(true)
+        Ok(self.retention.on_segment_measured(&self.connection, first)?)
     }
 
     /// Begins to remove the oldest events of those that must give way. Returns whether it did. All closed segments must
@@ -179,14 +203,16 @@ impl HistoryDatabase {
         match self.retention.choose_eviction(&self.connection, self.index.segments())? {
             None => return Ok(false),
             Some(Eviction::OldestSegment) => self.expire_segments_through(oldest, RemovalCause::Size)?,
-            Some(Eviction::Groups { segment, keys }) => {
-                self.erasure.on_retention_removal();
-                self.commit_removal(|Self { connection, index, limits, retention, .. }| {
-                    retention.begin_thinning(connection, index, *limits, segment, &keys)
-                })?;
-            }
+            Some(Eviction::Groups { segment, keys }) => self.begin_thinning(segment, &keys)?,
         }
         Ok(true)
+    }
+
+    fn begin_thinning(&mut self, segment: u64, keys: &[u64]) -> HistoryResult<()> {
+        self.erasure.on_retention_removal();
+        self.commit_removal(|Self { connection, index, limits, retention, .. }| {
+            retention.begin_thinning(connection, index, *limits, segment, keys)
+        })
     }
 
     /// Takes the next step of thinning a segment. Returns whether one is being thinned.
@@ -211,10 +237,11 @@ impl HistoryDatabase {
                 }
             }
             Some(ThinningStage::Copying { segment, next }) => {
-                let amount = self.commit_removal(|Self { connection, index, retention, .. }| {
+                let omitted = self.commit_removal(|Self { connection, index, retention, .. }| {
                     Ok(retention.copy_next_surviving_rows(connection, index, segment, next)?)
                 })?;
-                self.add_removed_amount(RemovalCause::Size, amount);
+                self.add_removed_amount(RemovalCause::Size, omitted.evicted);
+                self.add_removed_amount(RemovalCause::Erasure, omitted.erased);
             }
         }
         Ok(true)

@@ -1,5 +1,6 @@
 //! One principal's load does not evict another's events, and the operator can see and limit the heaviest.
 
+mod erased_space;
 mod live_sessions;
 
 use serde_json::{Value, json};

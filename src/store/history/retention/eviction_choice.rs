@@ -1,4 +1,5 @@
-//! Chooses whose events the size limit removes (`docs/reference/access-control.md`, "Shared capacity").
+//! Chooses whose events the size limit removes (`docs/reference/access-control.md`, "Shared capacity"). The space of
+//! erased events has been reused before (`erased_space.rs`).
 //!
 //! Removing only some groups' events from a segment means copying all others (`fair_eviction.rs`). A group is therefore
 //! singled out only if that frees a useful part of the history. The first rule that applies decides:

@@ -1,4 +1,5 @@
 //! *Thins* a segment: removes the events of the groups that must give way (`eviction_choice.rs`), and keeps the others.
+//! Erased events are always removed, and can be the only reason to thin a segment (`erased_space.rs`).
 //!
 //! The rows of a retained segment must not move (`erase.rs`), so the events that stay are copied to another table and
 //! the old one is deleted whole. They keep their arrival numbers, so cursors stay valid. The steps are:
@@ -59,6 +60,14 @@ pub(crate) struct ThinnedRange {
     pub(crate) until: u64,
     /// Rises whenever a session loses events in this way. It is 0 only if expiry explains all losses.
     pub(crate) version: u64,
+}
+
+/// The events that a step of the copy has left out, apart from those that were already overwritten.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct OmittedEvents {
+    pub(crate) evicted: RemovedAmount,
+    /// The events of sessions whose erasure began while the segment was being thinned.
+    pub(crate) erased: RemovedAmount,
 }
 
 /// The part of [`Retention`] that mirrors the file.
@@ -158,7 +167,7 @@ impl Retention {
         index: &mut EventIndex,
         segment: u64,
         next: i64,
-    ) -> rusqlite::Result<RemovedAmount> {
+    ) -> rusqlite::Result<OmittedEvents> {
         let previous = index.segments().tables().range(..segment).next_back().map(|(first, _)| *first);
         let is_merged = !connection.table_exists(None, "new_event")?;
         let merged_into = if is_merged { previous } else { None };
@@ -170,7 +179,7 @@ impl Retention {
             Some(last) if next < i64::MAX => last.row_id,
             _ => {
                 self.replace_segment(connection, index, segment, merged_into)?;
-                return Ok(RemovedAmount::default());
+                return Ok(OmittedEvents::default());
             }
         };
         self.on_work_done(stored_bytes(&step));
@@ -192,11 +201,17 @@ impl Retention {
         connection.prepare_cached(&copy)?.execute([next, last])?;
         self.thinning.stage = Some(ThinningStage::Copying { segment, next: last.saturating_add(1) });
 
-        let count =
-            format!("SELECT count(*), coalesce(sum(length(json)), 0) FROM {rows} AND {lost} AND text_sum != ?3");
-        connection.prepare_cached(&count)?.query_row(params![next, last, ERASED_SUM], |row| {
-            Ok(RemovedAmount { events: read_u64_column(row, 0)?, bytes: read_u64_column(row, 1)? })
-        })
+        let count = format!(
+            "SELECT count(*), coalesce(sum(length(json)), 0) FROM {rows} AND {lost} AND text_sum != ?3 \
+             AND EXISTS (SELECT 1 FROM session WHERE id = {table}.session) = ?4"
+        );
+        let mut count = connection.prepare_cached(&count)?;
+        let mut omitted = |has_session: bool| {
+            count.query_row(params![next, last, ERASED_SUM, has_session], |row| {
+                Ok(RemovedAmount { events: read_u64_column(row, 0)?, bytes: read_u64_column(row, 1)? })
+            })
+        };
+        Ok(OmittedEvents { evicted: omitted(true)?, erased: omitted(false)? })
     }
 
     /// Puts the copy in the place of a segment, and removes from the indexes what the copy lacks.

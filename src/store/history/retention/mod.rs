@@ -12,8 +12,9 @@
 //! - A *group* is either the live sessions of one principal, or all its other sessions.
 //! - A *share* is the number of bytes that one group's events take in one segment (`principal_usage.rs`). At the size
 //!   limit, the sums of the shares decide which groups lose events (`eviction_choice.rs`).
-//! - *Thinning* removes those groups' events from a segment, instead of expiring the whole segment. It copies the other
-//!   events to a new table, and drops the old table (`fair_eviction.rs`).
+//! - The bytes of erased events form a share that belongs to no group (`erased_space.rs`).
+//! - *Thinning* removes erased events and the chosen groups' events from a segment, instead of expiring the whole
+//!   segment. It copies the other events to a new table, and drops the old table (`fair_eviction.rs`).
 //! - A *zone* is a range of [`ZONE_ARRIVALS`] arrival numbers. The index keeps a digest of the sessions whose last
 //!   event arrived in each zone, so that a search can skip zones (`index/zones.rs`). Retention deletes the zones that
 //!   it has emptied.
@@ -35,7 +36,7 @@ pub(crate) use eviction_choice::Eviction;
 use fair_eviction::Thinning;
 pub(crate) use fair_eviction::{ThinnedRange, ThinningStage};
 use principal_usage::GroupTotals;
-pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
+pub(crate) use principal_usage::{has_principals, next_outdated_segment, next_unmeasured_segment};
 
 /// Publishers wait for at most this many bytes of work for each byte that they have written. Most steps of thinning
 /// free no space, and one removal can need them for most of the history.
@@ -85,9 +86,18 @@ impl Retention {
 
     /// Returns whether the current check may make publishers wait for another step.
     pub(super) fn has_work_budget(&self, limits: RetentionLimits) -> bool {
-        let has_fallen_behind = self.overdue_bytes > limits.target_segment_bytes() / 2;
         self.work_bytes < WORK_RATIO.saturating_mul(self.unchecked_bytes)
-            && (self.work_bytes < SHORT_WAIT_BYTES || has_fallen_behind)
+            && (self.work_bytes < SHORT_WAIT_BYTES || self.has_fallen_behind(limits))
+    }
+
+    /// Returns whether half a segment has been appended since the file was last found within its size limit.
+    pub(super) fn has_fallen_behind(&self, limits: RetentionLimits) -> bool {
+        self.overdue_bytes > limits.target_segment_bytes() / 2
+    }
+
+    /// Counts a step of an erasure.
+    pub(super) fn on_erased_events_overwritten(&mut self) {
+        self.on_work_done(STEP_BYTES);
     }
 
     /// Counts bytes of events that have been measured, copied or deleted after a copy.

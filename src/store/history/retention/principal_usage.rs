@@ -2,8 +2,8 @@
 //!
 //! A session belongs to the principal that began it. A principal's sessions form two *groups*, the live ones and the
 //! others, each with a key (`limits/live_sessions.rs`). A *share* is the bytes of one group in one segment. The table
-//! `share` has those of all closed segments. It is filled in the background, and only once a session is live or belongs
-//! to a scoped principal.
+//! `share` has those of all closed segments. It is filled in the background, and only once a session is live, belongs
+//! to a scoped principal or has been erased.
 //!
 //! With many principals, summing that table would delay publishers for most of a second, so [`GroupTotals`] keeps the
 //! sums in memory.
@@ -15,6 +15,7 @@ use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::Retention;
 use crate::limits::SessionKind;
+use crate::store::history::erased_space::{ERASED_KEY, Measurement, SHARE_BYTES_MAX, may_have_erased_events};
 use crate::store::history::rows::{HistoryResult, read_u64_column};
 use crate::store::history::segments::{ROW_BYTES, Segments};
 
@@ -30,7 +31,7 @@ pub(super) struct GroupTotal {
     pub(super) earliest_segment: u64,
 }
 
-/// The sums of the table `share` by group.
+/// The sums of the table `share` by group. They leave out the erased events' share.
 ///
 /// Invariant: the sums cover exactly the committed shares of the segments in `counted`. A transaction subtracts a
 /// segment before it changes its shares, and a later step counts it again. A rollback therefore needs no repair.
@@ -103,7 +104,8 @@ impl GroupTotals {
 
 impl Retention {
     pub(crate) fn measure_closed_segment(&mut self, connection: &Connection, first: u64) -> HistoryResult<()> {
-        connection.execute(&format!("UPDATE segment SET is_measured = 1 WHERE first_arrival = {first}"), [])?;
+        let update = "UPDATE segment SET is_measured = ?2 WHERE first_arrival = ?1";
+        connection.execute(update, [first.cast_signed(), Measurement::Current as i64])?;
         Ok(self.measure_segment_usage_by_principal(connection, first)?)
     }
 
@@ -113,7 +115,7 @@ impl Retention {
         Ok(())
     }
 
-    /// Replaces a segment's shares. The events of erased sessions count for principal 0.
+    /// Replaces a segment's shares. The events of erased sessions count for [`ERASED_KEY`].
     pub(crate) fn measure_segment_usage_by_principal(
         &mut self,
         connection: &Connection,
@@ -121,13 +123,13 @@ impl Retention {
     ) -> rusqlite::Result<()> {
         self.delete_shares(connection, first)?;
         connection.execute_batch(&format!(
-            "INSERT INTO share SELECT {first}, coalesce(principal, 0), sum(bytes)
+            "INSERT INTO share SELECT {first}, coalesce(principal, {ERASED_KEY}), sum(bytes)
              FROM (SELECT session AS id, sum(length(json) + {ROW_BYTES}) AS bytes FROM event_{first} GROUP BY session)
              LEFT JOIN session USING (id) GROUP BY 2"
         ))
     }
 
-    /// Deletes a segment's shares. Any other change to them must follow this in the same transaction.
+    /// Deletes a segment's shares. Any other change to the groups' shares must follow this in the same transaction.
     pub(super) fn delete_shares(&mut self, connection: &Connection, first: u64) -> rusqlite::Result<()> {
         self.totals.subtract_segment(connection, first)?;
         connection.prepare_cached("DELETE FROM share WHERE segment = ?1")?.execute([first.cast_signed()]).map(drop)
@@ -167,13 +169,24 @@ pub(crate) fn has_principals(connection: &Connection) -> rusqlite::Result<bool> 
 
 /// Returns a closed segment that must be measured.
 pub(crate) fn next_unmeasured_segment(connection: &Connection) -> rusqlite::Result<Option<u64>> {
-    if !has_principals(connection)? {
+    if !has_principals(connection)? && !may_have_erased_events(connection)? {
         return Ok(None);
     }
+    first_closed_segment(connection, Measurement::Missing)
+}
 
-    let select = "SELECT first_arrival FROM segment WHERE NOT is_measured AND removal_cause IS NULL \
+/// Returns a closed segment whose groups' shares may include erased events.
+pub(crate) fn next_outdated_segment(connection: &Connection) -> rusqlite::Result<Option<u64>> {
+    if !may_have_erased_events(connection)? {
+        return Ok(None);
+    }
+    first_closed_segment(connection, Measurement::Outdated)
+}
+
+fn first_closed_segment(connection: &Connection, measurement: Measurement) -> rusqlite::Result<Option<u64>> {
+    let select = "SELECT first_arrival FROM segment WHERE is_measured = ?1 AND removal_cause IS NULL \
                   AND first_arrival < (SELECT max(first_arrival) FROM segment)";
-    connection.prepare_cached(select)?.query_map([], |row| read_u64_column(row, 0))?.next().transpose()
+    connection.prepare_cached(select)?.query_row([measurement as i64], |row| read_u64_column(row, 0)).optional()
 }
 
 /// Returns the bytes of a segment that has been measured.
@@ -185,16 +198,16 @@ pub(super) fn measured_segment_bytes(connection: &Connection, first: u64) -> rus
 
 /// Returns the key and the bytes of each group that has events in a measured segment.
 pub(super) fn segment_shares(connection: &Connection, first: u64) -> rusqlite::Result<Vec<(u64, u64)>> {
-    let mut select = connection.prepare_cached("SELECT principal, bytes FROM share WHERE segment = ?1")?;
-    // The table has no checksum, and a damaged number must not overflow a sum.
-    let read = |row: &Row<'_>| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?.min(u32::MAX.into())));
-    select.query_map([first.cast_signed()], read)?.collect()
+    let mut select =
+        connection.prepare_cached("SELECT principal, bytes FROM share WHERE segment = ?1 AND principal != ?2")?;
+    let read = |row: &Row<'_>| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?.min(SHARE_BYTES_MAX)));
+    select.query_map([first, ERASED_KEY].map(u64::cast_signed), read)?.collect()
 }
 
 /// Returns the kind of the sessions that are stored under `key`, judging by the names of the first and the last.
 ///
 /// One name is not enough, because versions up to 0.9.0 store both kinds under the principal's own key. If all sessions
-/// have been erased, the group counts as live, so that its overwritten rows go first.
+/// have been erased, the group counts as live until its outdated shares have been measured again.
 fn stored_session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
     for order in ["DESC", "ASC"] {
         // `principal != 0` lets SQLite use the partial index.

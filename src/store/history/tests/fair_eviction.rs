@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::store::history::erased_space::ERASED_KEY;
 use crate::store::history::rows::read_u64_column;
 
 pub(super) const SMALL: RetentionLimits = RetentionLimits { bytes: 2 << 20, age: Duration::from_secs(86_400) };
@@ -67,8 +68,13 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
 pub(super) fn check_totals_equal_shares(database: &mut HistoryDatabase) {
     while database.retention.count_next_segment(&database.connection, database.index.segments()).unwrap() {}
 
-    let mut select = database.connection.prepare("SELECT principal, sum(bytes) FROM share GROUP BY 1").unwrap();
-    let sums = select.query_map([], |row| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?))).unwrap();
+    let mut select = database
+        .connection
+        .prepare("SELECT principal, sum(bytes) FROM share WHERE principal != ?1 GROUP BY 1")
+        .unwrap();
+    let sums = select
+        .query_map([ERASED_KEY.cast_signed()], |row| Ok((read_u64_column(row, 0)?, read_u64_column(row, 1)?)))
+        .unwrap();
     assert_eq!(database.retention.bytes_by_group(), sums.map(Result::unwrap).collect());
 }
 

@@ -3,6 +3,7 @@
 mod clocks;
 mod damaged_indexes;
 mod duplicates;
+mod erased_space;
 mod eviction_choice;
 mod fair_eviction;
 mod full_history;

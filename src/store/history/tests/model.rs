@@ -232,6 +232,8 @@ fn check_queries_after_each_step(steps: Vec<Step>) {
                 assert!(Some(database.arrival_bounds().forgotten) >= last);
             }
             13 => {
+                // Counting a segment needs no commit.
+                fair_eviction::check_totals_equal_shares(&mut database);
                 database.set_commits_failing(true);
                 assert!(append_event(&mut database, name, -number, "lost", now_ms).is_err());
                 assert_ne!(database.run_removal_step(), Ok(true));
