@@ -87,6 +87,12 @@ impl RelayUrl {
         self.spellings().iter().any(|url| other.spellings().contains(url))
     }
 
+    /// Returns whether a client can use this URL in place of `other`. A certificate may be valid for only one spelling.
+    #[cfg(feature = "client")]
+    pub(crate) fn can_replace(&self, other: &Self) -> bool {
+        self == other || (!self.is_secure() && self.is_same_relay(other))
+    }
+
     /// Returns the path, for a Unix socket.
     #[must_use]
     pub fn socket(&self) -> Option<&Path> {

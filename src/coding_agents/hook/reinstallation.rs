@@ -2,8 +2,8 @@
 //!
 //! Only a flag moves the hooks to another relay. A token file never follows them there, unless it is given.
 //!
-//! Another spelling of the loopback host is no move. The hooks keep theirs, because the names of their backlog and
-//! their sessions' files depend on it.
+//! Another spelling of the loopback host is no move. With `http`, the hooks keep theirs, because the names of their
+//! backlog and their sessions' files depend on it. With `https`, they take the given one, which the certificate names.
 
 use std::env;
 use std::path::PathBuf;
@@ -48,13 +48,13 @@ impl<'a> Reinstallation<'a> {
         };
         let url = RelayUrl::parse(&first.url).ok().filter(|_| installed.iter().all(has_first_url));
         if given.url_source == Some(Source::Flag) {
-            let url = url.filter(|url| url.is_same_relay(&given.url)).unwrap_or_else(|| given.url.clone());
+            let url = url.filter(|url| url.can_replace(&given.url)).unwrap_or_else(|| given.url.clone());
             return Ok(Self { given, installed, url });
         }
         let url = url.ok_or_else(|| refusal("do not have one plain --url"))?;
 
         // The token in this environment is probably meant for the relay that the environment names.
-        if given.url_source.is_some() && !given.url.is_same_relay(&url) {
+        if given.url_source.is_some() && !url.can_replace(&given.url) {
             let reason = format!("publish to {url}, but AEP_URL or the configuration file names {}", given.url);
             return Err(refusal(&reason).into());
         }

@@ -176,6 +176,21 @@ fn loopback_spellings_of_one_port_are_one_relay() {
 }
 
 #[test]
+fn with_https_the_given_loopback_spelling_replaces_the_installed_one() {
+    let user = User::new();
+    let port = free_address().port();
+    user.install(&format!("--url https://127.0.0.1:{port} --token-file a.token"));
+    let token = user.token();
+
+    let mut install = user.0.aep_relay_command(&["hook", "install", "codex", PATIENT]);
+    expect_failure(install.env("AEP_URL", format!("https://localhost:{port}")).output().unwrap(), "--url");
+
+    user.install(&format!("--url https://localhost:{port}"));
+    assert!(user.flags("Stop").starts_with(&format!("--url https://localhost:{port} ")), "{}", user.flags("Stop"));
+    assert_eq!(user.token(), token);
+}
+
+#[test]
 fn a_refused_token_replaces_only_hooks_that_are_refused_too() {
     let user = User::new();
     let [own, other] = ["a.token", "other"].map(|token| Relay::start(|options| _ = options.token(token)));
