@@ -201,3 +201,37 @@ fn an_erasure_with_an_unknown_or_repeated_parameter_erases_nothing() {
     let response = relay.request("DELETE", "/history?access_token=sesame&session=a&", &[], b"");
     response.expect_status_and_body(200, r#"{"session":"a","erased":true}"#);
 }
+
+#[test]
+fn a_position_is_retained_until_its_event_is_evicted_or_erased() {
+    let directory = scratch_path("retained-position");
+    let on_disk = [("AEP_HISTORY", "on"), ("AEP_DATA_DIR", directory.to_str().unwrap())];
+
+    for (store, keeps_evicted) in [(&[][..], false), (&on_disk[..], true)] {
+        let relay = Relay::start(|options| {
+            options.token("secret").env("AEP_BUFFER", 3);
+            store.iter().for_each(|(name, value)| _ = options.env(name, value));
+        });
+        let query = |rest: &str| relay.get(&format!("/history?session=s&{rest}"));
+        let retained =
+            |position: &str| query(&format!("limit=0&position={position}")).json()["retained"].as_bool().unwrap();
+        assert!(!retained("0:0"));
+
+        relay.publish(&[0, 1, 2, 4].map(|seq| event("s", seq).build()));
+        relay.publish(&[event("s", 0).id("restarted").epoch(2).build()]);
+        let positions = ["0:0", "0:1", "0:2", "0:3", "0:4", "0:5", "1:0", "2:0", "2:1"];
+        assert_eq!(
+            positions.map(retained),
+            [keeps_evicted, keeps_evicted, true, false, true, false, false, true, false]
+        );
+
+        assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);
+        relay.publish(&[event("s", 1).id("later").epoch(2).build()]);
+        assert_eq!(["0:4", "2:0", "2:1"].map(retained), [false, false, true]);
+
+        for invalid in ["limit=0&position=7", "limit=0&position=0:9223372036854775808", "position=0:1"] {
+            assert_eq!(query(invalid).status, 400, "{invalid}");
+        }
+    }
+    std::fs::remove_dir_all(directory).unwrap();
+}

@@ -23,7 +23,7 @@ use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::buffer::EventSortKey;
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::event::{Capture, NO_TIME_MS};
+use crate::relay::event::{Capture, NO_TIME_MS, Position};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{
@@ -60,6 +60,7 @@ const RECENT_EVENTS: u64 = 100_000;
 const UNTIL_RULE: &str = "until: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const SINCE_RULE: &str = "since: must be an RFC 3339 time such as 2026-02-10T10:00:00Z; write a + as %2B";
 const BEFORE_RULE: &str = "before: must be the `next` value of an earlier response to the same query";
+const POSITION_RULE: &str = "position: must be EPOCH:SEQ such as 0:7, and needs limit=0";
 const BEFORE_EXPIRED: &str = "before: the relay has restarted or the key has moved; request the first page again";
 
 #[derive(Debug)]
@@ -97,6 +98,8 @@ struct EventPage {
     /// Whether `next` ends in `.` and a hash of its event's id. Older relays of a cluster cannot parse that.
     is_in_cell: bool,
     is_for_copy: bool,
+    /// See [`EventListing::asked_position`].
+    position: Option<Position>,
 }
 
 impl HistoryRequest {
@@ -107,11 +110,19 @@ impl HistoryRequest {
         principal: Option<&Principal>,
         is_in_cell: bool,
     ) -> Result<Self, Response> {
-        Self::parse_common_parameters(target, bounds, principal, |session, before, _| match session {
+        Self::parse_common_parameters(target, bounds, principal, |session, before, limit| match session {
             Some(session) => {
                 let (before, expected_id) = before.map(parse_event_token).transpose()?.unzip();
                 let (expected_id, is_for_copy) = (expected_id.filter(|_| is_in_cell), is_for_copy(target));
-                Ok(HistorySubject::Events(EventPage { session, before, expected_id, is_in_cell, is_for_copy }))
+                let position = parse_asked_position(target, limit)?;
+                Ok(HistorySubject::Events(EventPage {
+                    session,
+                    before,
+                    expected_id,
+                    is_in_cell,
+                    is_for_copy,
+                    position,
+                }))
             }
             None => Ok(HistorySubject::Sessions(before.map(parse_before_token).transpose()?)),
         })
@@ -272,7 +283,7 @@ impl HistoryRequest {
                 }
                 query
             }
-            (HistorySubject::Events(EventPage { session, before, expected_id, .. }), _)
+            (HistorySubject::Events(EventPage { session, before, expected_id, position, .. }), _)
                 if owners.owner_of(&**session) == owner =>
             {
                 let listing = EventListing {
@@ -280,6 +291,7 @@ impl HistoryRequest {
                     publish: self.publish.clone(),
                     before: before.map(|key| key.with_arrival(key.arrival().saturating_add(timeline.arrival_offset()))),
                     expected_id: *expected_id,
+                    asked_position: *position,
                     ..EventListing::default()
                 };
                 self.build_query(HistoryTarget::Events(listing), PAGE_BYTES)
@@ -298,6 +310,14 @@ impl HistoryRequest {
 /// Returns whether a request has `copy=1`, with which `aep-relay move` lists a key's sessions and publishes them.
 pub(super) fn is_for_copy(target: Target<'_>) -> bool {
     target.first_query_value_lossy("copy").is_some_and(|value| value == "1")
+}
+
+fn parse_asked_position(target: Target<'_>, limit: usize) -> Result<Option<Position>, Response> {
+    let Some(text) = target.first_query_value_lossy("position").filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let is_valid = |position: &Position| limit == 0 && i64::try_from(position.epoch.max(position.seq)).is_ok();
+    Position::parse(&text).filter(is_valid).map(Some).ok_or_else(|| bad_request(POSITION_RULE))
 }
 
 fn parse_before_token(text: &str) -> Result<(u64, u64), Response> {
@@ -627,6 +647,9 @@ fn write_events(body: &mut ObjectWriter, page: &EventPage, part: &HistoryQuery, 
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
     write_evicted_and_last(body, listing.evicted, listing.last);
+    if page.position.is_some() {
+        body.raw("retained", if listing.is_position_retained { b"true" } else { b"false" });
+    }
     if page.is_for_copy {
         write_position(body, "lost", listing.lost);
     }

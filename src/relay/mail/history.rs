@@ -201,6 +201,9 @@ pub(crate) struct EventListing {
     pub(crate) lost: Option<Position>,
     /// The session's highest position, if the client may know it.
     pub(crate) last: Option<Position>,
+    /// The position that the client asks about, and whether the store has an event there.
+    pub(crate) asked_position: Option<Position>,
+    pub(crate) is_position_retained: bool,
     /// Whether events older than all items are known to be gone.
     pub(crate) evicted: bool,
 }

@@ -17,7 +17,7 @@ use super::page_router::CacheGuard;
 use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
 use crate::relay::buffer::{EventSortKey, Marks, agent_hash};
-use crate::relay::event::{Attribute, Capture, Event};
+use crate::relay::event::{Attribute, Capture, Event, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
@@ -58,6 +58,14 @@ pub(super) fn continue_query(
     };
     reading.found.is_finished = completion == Completion::Finished;
     Ok(())
+}
+
+/// Returns the highest possible position below `position`, unless there is none.
+fn position_before(Position { epoch, seq }: Position) -> Option<Position> {
+    Some(match seq.checked_sub(1) {
+        Some(seq) => Position { epoch, seq },
+        None => Position { epoch: epoch.checked_sub(1)?, seq: i64::MAX.unsigned_abs() },
+    })
 }
 
 struct HistoryReader<'a, 'w> {
@@ -187,8 +195,11 @@ impl HistoryReader<'_, '_> {
         // Only a store that has the whole session knows which agent began it, and so who else may know of it.
         let needs_only_position = self.limit == 0
             && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
-        let need =
-            if needs_only_position { SessionRequirement::HighestPosition } else { SessionRequirement::Events(None) };
+        let need = match listing.asked_position {
+            _ if !needs_only_position => SessionRequirement::Events(None),
+            Some(asked) => SessionRequirement::Events(position_before(asked)),
+            None => SessionRequirement::HighestPosition,
+        };
         let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else {
             return Ok(Completion::Finished);
         };
@@ -221,11 +232,31 @@ impl HistoryReader<'_, '_> {
             listing.last = listing.last.max(marks.highest_admitted());
             listing.lost = marks.end_of_losses();
             listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted_any_event();
+            if let Some(asked) = listing.asked_position {
+                listing.is_position_retained = self.has_event_at(&name, asked)?;
+            }
         } else {
             // The notice would confirm that the session exists.
             self.found.has_damage = false;
         }
         Ok(Completion::Finished)
+    }
+
+    /// Returns whether the session has an event at `position`, even one that the client may not read.
+    fn has_event_at(&mut self, name: &str, position: Position) -> StoreResult<bool> {
+        let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
+        let after = position_before(position).map(|before| EventSortKey::new(Some(before), u64::MAX));
+
+        let mut is_found = false;
+        _ = self.store.scan_by_position(name, KeyRange::After(after), &all, &mut |item| {
+            if let ScanItem::Event(stored) = item {
+                self.work.count_read_bytes(&stored);
+                is_found = stored.position == Some(position);
+            }
+            let is_passed = item.key().sort_position() > Some(position);
+            if is_found || is_passed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(is_found)
     }
 
     /// Makes a page begin with all events at the position of `before`, unless that key still belongs to the event that
