@@ -171,6 +171,36 @@ fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_labe
     assert!((32 << 10..40 << 10).contains(&data.to_string().len()));
 }
 
+#[test]
+fn an_mcp_form_goes_to_the_terminal_only_if_masking_makes_its_choices_equal() {
+    let setup = HookFixture::new("claude-code");
+    let (ada, bob) = ("ada@example.org", "bob@example.org");
+    let form = |field: Value| {
+        hook_input("Elicitation", json!({"message": "Who?", "requested_schema": {"properties": {"to": field}}}))
+    };
+
+    for field in [
+        json!({"enum": [ada, "nobody", bob]}),
+        json!({"type": "array", "items": {"enum": [ada, bob]}}),
+        json!({"oneOf": [{"const": "a", "title": "Mail", "description": ada}, {"const": "b", "title": "Mail", "description": bob}]}),
+    ] {
+        let (hook, question) = setup.ask_question(&form(field), &[]);
+        hook.expect_no_decision("choices look the same");
+        assert_eq!((&question["data"]["respond_via"], &question["data"]["fields"]), (&json!(["oob"]), &Value::Null));
+        assert!(!question.to_string().contains("example.org"), "{question}");
+    }
+
+    for field in [
+        json!({"enum": ["nobody", bob]}),
+        json!({"enum": [ada, bob], "enumNames": ["Ada", "Bob"]}),
+        json!({"oneOf": [{"const": ada, "description": "Sales"}, {"const": bob, "description": "Support"}]}),
+    ] {
+        let (hook, question) = setup.ask_question(&form(field), &[]);
+        setup.answer_expecting_accepted(&question, &json!({"values": {"to": "option-2"}}));
+        assert_eq!(hook.wait_for_json_output()["content"], json!({"to": bob}));
+    }
+}
+
 fn form_payload(setup: &HookFixture, properties: &Value, flags: &[&str]) -> Value {
     let schema = json!({"description": "For token=hunter2", "properties": properties});
     question_payload(

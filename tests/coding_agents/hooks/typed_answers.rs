@@ -178,14 +178,16 @@ fn text_names_the_choice_of_an_mcp_server_by_its_label_before_its_value() {
 fn an_mcp_form_publishes_ids_and_masked_labels_and_the_server_gets_the_true_names_and_values() {
     let properties = json!({
         "ada@example.org password": {"type": "string"},
-        "key": {"enum": ["opensesame", TOKEN, "PRIVATE"], "default": "opensesame"},
+        "key": {
+            "oneOf": [{"const": "opensesame", "description": "Old"}, {"const": TOKEN}, {"const": "PRIVATE"}],
+            "default": "opensesame",
+        },
         "to": {"type": "array", "items": {"anyOf": [{"const": "opensesame", "title": "Ada"}, {"const": "PRIVATE"}]}},
     });
-    let [first, second] = [1, 2].map(|number| format!("[REDACTED:secret] ({number})"));
     for (level, labels) in [
         ("--capture=metadata", ["option-1", "option-2", "option-3"]),
-        ("--capture=redacted", [&first, &second, "PRIVATE"]),
-        ("--capture=full", ["opensesame", "[REDACTED:secret]", "PRIVATE"]),
+        ("--capture=redacted", ["[REDACTED:secret] (1)\nOld", "[REDACTED:secret] (2)", "PRIVATE"]),
+        ("--capture=full", ["opensesame\nOld", "[REDACTED:secret]", "PRIVATE"]),
     ] {
         let setup = HookFixture::new("claude-code");
         let mut questions = Sse::subscribe(&setup.relay, &[("filter", r#"{"type":"attention.requested"}"#)]);

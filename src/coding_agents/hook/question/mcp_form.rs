@@ -11,7 +11,7 @@ use super::text::QuestionText;
 use super::{AgentQuestion, FormChoice, FormField, array_elements, number_equal_names, option_id};
 use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::coding_agents::hook::event_mapping::{HookInput, read_display_text_member, read_text_member};
-use crate::coding_agents::hook::redaction::is_secret_name;
+use crate::coding_agents::hook::redaction::{has_mask, is_secret_name};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape};
 
@@ -21,6 +21,8 @@ const SIZE_LIMITS: [(&str, &str); 4] =
 const TEXT_FORMATS: [&str; 4] = ["email", "uri", "date", "date-time"];
 /// The keywords that a field's label quotes. The MCP server applies them.
 const QUOTED_KEYWORDS: [&str; 4] = ["pattern", "multipleOf", "exclusiveMinimum", "exclusiveMaximum"];
+
+const EQUAL_CHOICES: &str = "masking makes some of the form's choices look the same";
 
 const FORM_OPTIONS: &str = r#"[{"id":"deny","label":"Decline"}]"#;
 /// The options of a form without fields.
@@ -73,7 +75,8 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
     let schema =
         input.root.non_null_member("requested_schema").or_else(|| input.root.non_null_member("requestedSchema"));
     let opens_url = input.identifier_member("mode").as_deref() == Some("url");
-    let (fields, mcp_fields) = schema.filter(|_| !opens_url).and_then(|schema| form_fields(schema, &mut text)).unzip();
+    let (mut fields, mcp_fields) =
+        schema.filter(|_| !opens_url).and_then(|schema| form_fields(schema, &mut text)).unzip();
 
     let count = fields.as_ref().map_or(0, Vec::len);
     let mut prompt =
@@ -83,6 +86,14 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
     prompt.extend(schema.and_then(|schema| description_lines(schema, &mut text)));
 
     let server = input.identifier_member("mcp_server_name");
+    if fields.iter().flatten().any(has_equal_masked_choices) {
+        return AgentQuestion::new(input, &text, "input", server, Some(prompt.into()), None)
+            .into_terminal_only(EQUAL_CHOICES);
+    }
+
+    for field in fields.iter_mut().flatten() {
+        number_equal_names(field.choices.iter_mut().map(|choice| &mut choice.label));
+    }
     let mut question = AgentQuestion::new_form_question(input, &text, server, prompt, fields);
     if question.terminal_only.is_none() {
         let options = if count == 0 { CONFIRMATION_OPTIONS } else { FORM_OPTIONS };
@@ -90,6 +101,12 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
         question.mcp_fields = mcp_fields.unwrap_or_default();
     }
     question
+}
+
+/// Returns whether two choices have the same masked name and description, so that the user could only guess.
+fn has_equal_masked_choices(field: &FormField) -> bool {
+    let mut labels = HashSet::new();
+    field.choices.iter().any(|choice| has_mask(&choice.label) && !labels.insert(&choice.label))
 }
 
 /// Returns the fields of a schema, or `None` if it is not a flat form.
@@ -148,9 +165,7 @@ fn form_choices(schema: Value<'_>, text: &mut QuestionText<'_>) -> Option<(Vec<F
         let is_masked = text.content_filter().is_changed_by_masking(value);
         (choice, McpChoice { id, value: value.to_string(), is_masked })
     });
-    let (mut choices, originals): (Vec<_>, _) = choices.unzip();
-    number_equal_names(choices.iter_mut().map(|choice| &mut choice.label));
-    Some((choices, originals))
+    Some(choices.unzip())
 }
 
 fn form_field(
