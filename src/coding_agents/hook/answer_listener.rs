@@ -29,7 +29,8 @@ use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::inherited_resources;
 use super::question::mcp_form::ChoiceAliases;
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
+use super::task_privacy::{OriginState, TaskCheck, fetch_origin_state};
+use super::{HookResult, answer_validation, time_limits, watchdog};
 use crate::cli::{CodingAgent, HookCommand};
 use crate::client::error::{LinkError, RejectionKind, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
@@ -37,6 +38,7 @@ use crate::client::relay_link::RelayLink;
 use crate::client::socket::RelaySocket;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
+use crate::relay::event::Position;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 
 /// How long published questions survive without a connection, which is long enough for a relay to restart.
@@ -75,6 +77,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         lost: None,
         connect_time: Duration::ZERO,
         relay_clock_lead: Duration::ZERO,
+        retained_origin: None,
     };
 
     let mut session = loop {
@@ -193,6 +196,8 @@ struct AnswerListener<'a> {
     /// How far the relay's clock was ahead of this machine's when the current connection was opened.
     /// A question's `expires_at` is that much later.
     relay_clock_lead: Duration,
+    /// The task's origin, if the relay has confirmed it during the connection's start and nothing was published since.
+    retained_origin: Option<Position>,
 }
 
 impl<'a> AnswerListener<'a> {
@@ -236,15 +241,25 @@ impl<'a> AnswerListener<'a> {
         codex_cancel::stop_cancelled_turns(self.command, self.files, self.settings.policy.event_filter())
     }
 
-    /// Opens the WebSocket, and finds out within the same round trips whether the relay accepts answers.
+    /// Opens the WebSocket, and finds out within the same round trips whether the relay accepts answers and
+    /// still has the task's origin.
     fn connect(&mut self, hello: &str) -> HookResult<(RelaySocket, bool)> {
         let started = Instant::now();
         let anonymous = self.link.without_token();
-        let (socket, accepts_answers) = thread::scope(|scope| {
+        let origin = self.files.lock(false)?.task_origin();
+        let is_retained = |origin: &Position| {
+            let timeout = time_limits::listener_timeout(self.command);
+            matches!(fetch_origin_state(&self.link, &self.files.session, *origin, timeout), Ok(OriginState::Retained))
+        };
+
+        let (socket, accepts_answers, retained_origin) = thread::scope(|scope| {
             let check = scope.spawn(|| self.accepts_answers(&anonymous));
-            (self.link.open_websocket_with_hello(hello), check.join().unwrap_or(true))
+            let retained = scope.spawn(|| origin.filter(is_retained));
+            let socket = self.link.open_websocket_with_hello(hello);
+            (socket, check.join().unwrap_or(true), retained.join().unwrap_or_default())
         });
 
+        self.retained_origin = retained_origin;
         self.connect_time = started.elapsed();
         // The response that opens a WebSocket has no `Date`.
         self.relay_clock_lead = anonymous.clock_lead();
@@ -521,11 +536,20 @@ impl<'a> AnswerListener<'a> {
 
     /// Publishes events, and waits until the relay has buffered them.
     fn send(&mut self, socket: &mut RelaySocket, events: &[String]) -> Result<(), LinkError> {
+        let retained = self.retained_origin.take();
         if events.is_empty() {
             return Ok(());
         }
-        for event in events {
-            socket.send(&task_privacy::event_for_socket(event, socket.relay_hello()))?;
+
+        let check = TaskCheck {
+            link: &self.link,
+            timeout: time_limits::listener_timeout(self.command),
+            relay_hello: Some(socket.relay_hello()),
+            retained,
+            on_gone: &|session, origin| self.backlog_delivery().forget_task(session, origin),
+        };
+        for event in check.prepare_events(&Vec::from_iter(events.iter().map(String::as_str)))? {
+            socket.send(&event)?;
         }
         socket.send(r#"{"type":"ping","t":0}"#)?;
         let deadline = Instant::now() + time_limits::listener_timeout(self.command);

@@ -18,13 +18,14 @@ use super::content_filter::ContentPolicy;
 use super::event_mapping::{finish_json, read_text_member};
 use super::installation_record::{RecordedCommand, recorded_commands};
 use super::session::SessionFiles;
-use super::task_privacy;
+use super::task_privacy::TaskCheck;
 use super::token_probe::{PostEvents, TokenProbe};
 use crate::cli::HookCommand;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
+use crate::relay::event::Position;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// The first request is small, so that a hook makes progress over a slow link. Each success doubles the size.
@@ -106,7 +107,24 @@ impl BacklogDelivery<'_> {
         let restriction = self.backlog.restriction(self.command.agent, &unapplied);
 
         let lines: Vec<_> = body.split('\n').map(|event| restriction.apply(event)).collect();
-        task_privacy::post_events(self.link, &lines.join("\n"), timeout)
+        self.post_events(&Vec::from_iter(lines.iter().map(|line| &**line)), timeout)
+    }
+
+    /// Posts events of one session, with those of their tasks that may be sent.
+    pub(super) fn post_events(&self, events: &[&str], timeout: Duration) -> Result<String, LinkError> {
+        let on_gone = &|session: &str, origin| self.forget_task(session, origin);
+        let check = TaskCheck { link: self.link, timeout, relay_hello: None, retained: None, on_gone };
+        let body = check.prepare_events(events)?.join("\n");
+        self.link.publish_with_timeout(body.as_bytes(), "application/x-ndjson", timeout)
+    }
+
+    /// Removes a task from its session's state. A failure reveals nothing, because each event is checked again.
+    pub(super) fn forget_task(&self, session: &str, origin: Position) {
+        let forget =
+            || HookResult::Ok(SessionFiles::new(self.command, session)?.lock(false)?.forget_task_from(origin)?);
+        if let Err(error) = forget() {
+            print_notice(&format!("hook: cannot remove the session's task: {error}"));
+        }
     }
 
     fn publish_in_batches(

@@ -374,14 +374,15 @@ fn send_backlog_and_own_events(
     retries_outage: bool,
     send_in_background: &dyn Fn(),
 ) -> HookResult<()> {
-    let BacklogDelivery { backlog, link, policy, .. } = delivery;
+    let BacklogDelivery { backlog, policy, .. } = delivery;
     let own = if saved.is_stored { saved.events.last() } else { None };
     // `agent.idle` has no session.
     let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
 
     let mut sent = delivery.send_session_events(&session, own);
     if !saved.is_stored {
-        task_privacy::post_events(link, &saved.events.join("\n"), DEFAULT_TIMEOUT + delivery.command.timeout)?;
+        let events = Vec::from_iter(saved.events.iter().map(String::as_str));
+        delivery.post_events(&events, DEFAULT_TIMEOUT + delivery.command.timeout)?;
     }
 
     // The file is now usually small or gone, so checking all of it is cheap.

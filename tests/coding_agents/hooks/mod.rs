@@ -12,6 +12,7 @@ mod claude_code;
 mod codex_transcript;
 pub mod distant_relay;
 mod erasure;
+mod erasure_elsewhere;
 mod event_mapping;
 mod faulty_proxy;
 mod install;

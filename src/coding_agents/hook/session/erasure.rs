@@ -7,6 +7,7 @@ use super::{LockedSession, SessionFiles, state_key};
 use crate::coding_agents::hook::backlog::EventBacklog;
 use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy, files_with_extension};
 use crate::coding_agents::hook::event_mapping::read_text_member;
+use crate::relay::event::Position;
 use crate::wire::json::value_at;
 
 /// Clears the states under the state directory `root`. `unsent` names the sessions in the backlogs, which the relay
@@ -46,6 +47,16 @@ pub(in crate::coding_agents::hook) fn erase_states(
 }
 
 impl LockedSession<'_> {
+    /// Returns the position of the event that carried the task's prompt.
+    pub(crate) fn task_origin(&self) -> Option<Position> {
+        self.state.task.as_ref()?.origin()
+    }
+
+    /// Forgets the task if it came from the event at `origin`, which the relay no longer has.
+    pub(crate) fn forget_task_from(&mut self, origin: Position) -> io::Result<()> {
+        self.state.task.take_if(|task| task.origin() == Some(origin)).map_or(Ok(()), |_| self.write_state())
+    }
+
     /// Forgets the text that later events would repeat. The events that end the questions are dropped, because the
     /// relay no longer has those questions.
     fn forget_content(&mut self) -> io::Result<LocalCopy> {

@@ -43,6 +43,7 @@ use crate::client::event_attributes::PRESENCE;
 use crate::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::relay_url::RelayUrl;
+use crate::relay::event::Position;
 use crate::wire::json::ObjectWriter;
 use codex_progress::{CodexReview, TranscriptCursor};
 pub(super) use erasure::erase_states;
@@ -449,6 +450,9 @@ impl LockedSession<'_> {
         self.cancel_run("user", &started.capture);
 
         started.run = Some(id.clone());
+        if let Some(task) = &mut self.state.task {
+            task.record_origin(Position { epoch: self.state.epoch, seq: self.state.next_seq });
+        }
         let (event, _) = self.emit_event(&started);
         self.state.run = Some(OpenRun { id, event, subagent: String::new(), transcript, prompt: None });
     }

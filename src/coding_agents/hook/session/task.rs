@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::coding_agents::hook::event_mapping::DraftEvent;
-use crate::coding_agents::hook::task_privacy::task_key;
-use crate::wire::json::quoted;
+use crate::coding_agents::hook::event_mapping::{DraftEvent, finish_json, join_objects};
+use crate::coding_agents::hook::task_privacy::{origin_key, task_key};
+use crate::relay::event::Position;
+use crate::wire::json::ObjectWriter;
 
 /// A longer task is truncated.
 const TASK_BYTES_MAX: usize = 200;
@@ -19,6 +20,8 @@ pub(super) struct SessionTask {
     excerpt: String,
     /// The level at which the prompt was published.
     capture: String,
+    /// The position of the event that carried the prompt, as `EPOCH:SEQ`. Releases up to 0.11.0 did not store it.
+    origin: Option<String>,
 }
 
 impl SessionTask {
@@ -29,7 +32,19 @@ impl SessionTask {
             return None;
         }
 
-        Some(draft.payload_with_member(name, &String::from_utf8_lossy(&quoted(&self.excerpt))))
+        let mut members = ObjectWriter::default();
+        members.string(name, &self.excerpt);
+        members.optional(&origin_key(name), self.origin.as_deref());
+        Some(join_objects(&draft.data, &finish_json(members)))
+    }
+
+    pub(super) fn origin(&self) -> Option<Position> {
+        Position::parse(self.origin.as_ref()?)
+    }
+
+    /// Records the position of a `run.started` event as that of the prompt, unless an earlier event carried it.
+    pub(super) fn record_origin(&mut self, position: Position) {
+        self.origin.get_or_insert_with(|| position.to_string());
     }
 }
 
@@ -49,6 +64,6 @@ pub(super) fn update(task: &mut Option<SessionTask>, started: &DraftEvent) -> bo
         excerpt.truncate(excerpt.floor_char_boundary(TASK_BYTES_MAX - '…'.len_utf8()));
         excerpt.push('…');
     }
-    *task = Some(SessionTask { excerpt, capture: started.capture.clone() });
+    *task = Some(SessionTask { excerpt, capture: started.capture.clone(), origin: None });
     true
 }
