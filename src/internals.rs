@@ -1,5 +1,6 @@
 //! The items that `benches/` and `perf/` use. This list promises nothing: any of them can change in any release.
 
+pub use crate::base::invisible_characters::with_invisible_character;
 pub use crate::base::listen_address::{ListenAddress, unix_path};
 pub use crate::base::segment_pool::{PoolBudget, SegmentClass, SegmentPool};
 pub use crate::base::text_encoding::{
@@ -26,6 +27,7 @@ pub use crate::relay::filter::Filter;
 pub use crate::relay::filter::index::Index;
 pub use crate::store::OpenStore;
 pub use crate::wire::Decoded;
+pub use crate::wire::event_splitter::{EventSplitter, InputEvent};
 pub use crate::wire::http1::head::{HeadLimits, HeadSearch};
 pub use crate::wire::http1::response_value::Fields;
 pub use crate::wire::http1::{RequestHead, StreamFraming};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use aep_relay::internals::decode_text;
+use aep_relay::internals::{decode_text, with_invisible_character};
 use serde_json::Value;
 
 use super::failure::Failure;
@@ -35,8 +35,8 @@ impl Baseline {
         let bytes = input_file::read(path).map_err(unusable)?;
         let text = decode_text(&bytes).map_err(|error| unusable(error.to_string()))?;
         let not_results = "it is not the output of aep-load --json";
-        let results: Value =
-            serde_json::from_str(&text).map_err(|error| unusable(format!("{not_results}: {error}")))?;
+        let results: Value = serde_json::from_str(&text)
+            .map_err(|error| unusable(with_invisible_character(format!("{not_results}: {error}"), &text, None)))?;
 
         let (Some(earlier), Some(figures)) = (results["scenario"].as_str(), results["figures"].as_object()) else {
             return Err(unusable(not_results.into()));

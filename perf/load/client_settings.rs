@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use aep_relay::internals::{Token, read_and_decode, trim_bom_and_whitespace};
+use aep_relay::internals::{Token, read_and_decode, trim_bom_and_whitespace, with_invisible_character};
 
 use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
@@ -120,7 +120,7 @@ pub(crate) fn read_token(path: &Path) -> Result<String, String> {
     let content = content.map_err(|error| error.to_string())?;
     let token = trim_bom_and_whitespace(&content);
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(format!("the file must hold {}", Token::ACCEPTED));
+        return Err(with_invisible_character(format!("the file must hold {}", Token::ACCEPTED), token, None));
     }
     Ok(token.to_owned())
 }

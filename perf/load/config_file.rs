@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 
-use aep_relay::internals::read_and_decode;
+use aep_relay::internals::{read_and_decode, with_invisible_character};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const PORT_DEFAULT: &str = "8787";
@@ -28,7 +28,12 @@ impl ConfigFile {
     pub(crate) fn read(path: &Path, home: Option<&Path>) -> Result<Self, String> {
         let text = File::open(path).and_then(|file| read_and_decode(file, FILE_BYTES_MAX));
         let text = text.map_err(|error| error.to_string())?;
-        let table = DeTable::parse(&text).map_err(|error| format!("invalid TOML: {}", error.message()))?.into_inner();
+        let table = DeTable::parse(&text)
+            .map_err(|error| {
+                let at = error.span().map(|span| span.start);
+                with_invisible_character(format!("invalid TOML: {}", error.message()), &text, at)
+            })?
+            .into_inner();
         let path_setting = |name: &str| {
             let path = PathBuf::from(setting(&table, name)?);
             let expanded = home.zip(path.strip_prefix("~").ok()).map(|(home, rest)| home.join(rest));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::jwt::VerifiedJwt;
 use super::keys::{self, JwtKey};
 use super::{claim_rules, jwks};
+use crate::base::invisible_characters::with_invisible_character;
 use crate::ops::auth::hash_token;
 use crate::ops::auth_settings::{JwtSettings, KeySource, RemoteKeys};
 
@@ -21,9 +22,8 @@ impl IssuerPolicy {
         let keys = match &settings.keys {
             KeySource::Remote(remote) => jwks::validate_proxy_url(remote).map(|()| Vec::new())?,
             KeySource::KeySet(text) => keys::from_jwks_file(text).map_err(|problem| format!("jwks-file: {problem}"))?,
-            KeySource::PublicKeys(pem) => {
-                keys::from_pem(pem).map_err(|problem| format!("public-key-file: {problem}"))?
-            }
+            KeySource::PublicKeys(pem) => keys::from_pem(pem)
+                .map_err(|problem| format!("public-key-file: {}", with_invisible_character(problem, pem, None)))?,
             KeySource::Secret(secret) => keys::from_secret(secret)?,
         };
         claim_rules::validate_claim_settings(&settings.claims)?;

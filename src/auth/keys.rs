@@ -16,6 +16,7 @@ use x509_cert::Certificate;
 use x509_cert::der::{AnyRef, Decode, Encode, EncodeValue};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
+use crate::base::invisible_characters::with_invisible_character;
 use crate::ops::auth::{TokenHash, hash_token};
 use crate::wire::json::{self, Kind, Value};
 
@@ -188,7 +189,9 @@ pub(super) fn from_jwks(text: &[u8]) -> Result<Vec<JwtKey>, &'static str> {
 
 /// Reads a `jwks-file`. An empty list withdraws all keys, but a file with only unusable entries is an error.
 pub(super) fn from_jwks_file(text: &str) -> Result<Vec<JwtKey>, String> {
-    let root = json::scan(text.as_bytes()).map_err(|error| format!("the key set is not JSON: {error}"))?.root;
+    let root = json::scan(text.as_bytes())
+        .map_err(|error| with_invisible_character(format!("the key set is not JSON: {error}"), text, Some(error.at)))?
+        .root;
     let keys = from_jwks(text.as_bytes())?;
     let list = root.member("keys").unwrap_or(root);
     if keys.is_empty() && (list.kind == Kind::Object || list.elements().next().is_some()) {

@@ -4,6 +4,7 @@ pub(crate) mod aged_map;
 pub(crate) mod excerpt;
 pub(crate) mod fifo;
 pub(crate) mod filter_buckets;
+pub(crate) mod invisible_characters;
 pub(crate) mod lease_term;
 pub(crate) mod listen_address;
 pub(crate) mod log_throttle;

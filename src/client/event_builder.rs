@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use uuid::Uuid;
 
 use super::event_attributes::EventPosition;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
@@ -34,10 +35,13 @@ pub(crate) fn begin_event_with_id(id: &str, kind: &str, source: &str, agent: &st
 /// Parses the value of a flag that takes a JSON object.
 pub(crate) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>, String> {
     let hint = r#"pass an object in single quotes, such as '{"name":"value"}'"#;
-    match scan(text_encoding::trim_bom_and_whitespace(json).as_bytes()) {
+    let json = text_encoding::trim_bom_and_whitespace(json);
+    match scan(json.as_bytes()) {
         Ok(document) if document.root.kind == Kind::Object => Ok(document.root),
         Ok(_) => Err(format!("{flag} is not a JSON object; {hint}")),
-        Err(error) => Err(format!("{flag} is not valid JSON: {error}; {hint}")),
+        Err(error) => {
+            Err(format!("{flag} is not valid JSON: {}; {hint}", with_invisible_character(&error, json, Some(error.at))))
+        }
     }
 }
 

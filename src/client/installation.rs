@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::user_files::{directory_from_env_or_home, read_text};
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
@@ -111,17 +112,18 @@ impl Installation {
             version: u32,
         }
         let failed = |reason: &str| format!("cannot read {}: {reason}", self.choices.display());
-        let Some(json) = read_text(&self.choices).map_err(|error| failed(&error.to_string()))? else {
+        let Some(text) = read_text(&self.choices).map_err(|error| failed(&error.to_string()))? else {
             return Ok(None);
         };
-        let mut json = json.into_bytes();
+        let mut json = text.clone().into_bytes();
         if simd_json::from_slice::<FormatVersion>(&mut json.clone()).is_ok_and(|format| format.version != VERSION) {
             return Err(failed("another version of aep-relay wrote it; use that version"));
         }
         let advice = "correct it, or delete it and run `aep-relay setup` with all the flags that you gave before";
-        simd_json::from_slice(&mut json)
-            .map(Some)
-            .map_err(|error| failed(&format!("it is damaged ({error}); {advice}")))
+        simd_json::from_slice(&mut json).map(Some).map_err(|error| {
+            let problem = with_invisible_character(format!("it is damaged ({error})"), &text, None);
+            failed(&format!("{problem}; {advice}"))
+        })
     }
 }
 

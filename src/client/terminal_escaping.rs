@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
+use crate::base::invisible_characters::is_invisible;
+
 /// Returns `text` on one line, with control, bidirectional and invisible characters written as JSON escapes.
 pub(crate) fn escape_unprintable(text: &str) -> Cow<'_, str> {
     escape_matching_characters(text, needs_escape)
@@ -18,19 +20,6 @@ pub(crate) fn escape_question_text(text: &str) -> Cow<'_, str> {
 fn needs_escape(character: char) -> bool {
     let is_space = matches!(character, '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{3000}');
     is_invisible(character) && !is_space && !matches!(character, '\u{200c}' | '\u{200d}' | '\u{fe0e}' | '\u{fe0f}')
-}
-
-/// Returns whether a character is not drawn or looks like a space, except the space itself. The watch page's `text.js`
-/// has the same rule.
-fn is_invisible(character: char) -> bool {
-    match character {
-        ' '..='~' => false,
-        // The default-ignorable letters and marks, and the blank Braille pattern.
-        '\u{34f}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{180b}'..='\u{180f}' | '\u{2800}' => true,
-        '\u{3164}' | '\u{fe00}'..='\u{fe0f}' | '\u{ffa0}' | '\u{e0100}'..='\u{e01ef}' => true,
-        // `escape_debug` escapes the categories Other and Separator, and also a combining mark that starts a string.
-        _ => character.escape_debug().len() > 1 && String::from_iter(['a', character]).escape_debug().count() > 2,
-    }
 }
 
 fn escape_matching_characters(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {

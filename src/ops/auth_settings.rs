@@ -10,6 +10,7 @@ use rustls::pki_types::CertificateDer;
 use super::auth::TokenHash;
 use super::relay_url::has_invalid_port;
 use super::trusted_proxies::TrustedProxies;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 
 /// The principal of the clients that `[auth.anonymous]` admits. No token or JWT can have this name.
@@ -198,10 +199,11 @@ impl fmt::Debug for RemoteKeys {
 }
 
 /// Returns the token in the content of a `bearer-token-file`.
-pub(crate) fn parse_bearer_token_file(content: &str) -> Result<&str, &'static str> {
+pub(crate) fn parse_bearer_token_file(content: &str) -> Result<&str, String> {
     let token = text_encoding::trim_bom_and_whitespace(content);
     let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid.then_some(token).ok_or("bearer-token-file must hold one token of visible ASCII characters")
+    let rule = "bearer-token-file must hold one token of visible ASCII characters";
+    is_valid.then_some(token).ok_or_else(|| with_invisible_character(rule, token, None))
 }
 
 #[derive(PartialEq, Eq)]

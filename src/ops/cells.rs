@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use siphasher::sip::SipHasher13;
 
+use crate::base::invisible_characters::InvisibleCharacter;
+
 /// The key of the map's line for the default cell, and of every session whose name has no `/`.
 pub(crate) const DEFAULT_KEY: &str = "/";
 /// The session of `aep-relay check`. Every cell accepts it, so that each can be monitored.
@@ -61,7 +63,7 @@ impl CellMap {
     pub(crate) fn parse(file: &[u8]) -> Result<Self, String> {
         let mut keys = HashMap::new();
         for (number, line) in (1..).zip(file.split(|byte| *byte == b'\n')) {
-            if let Some((key, placement)) = parse_line(line).map_err(|cause| format!("line {number}: {cause}"))?
+            if let Some((key, placement)) = parse_line(line).map_err(|cause| line_error(number, line, cause))?
                 && keys.insert(Box::from(key), placement).is_some()
             {
                 return Err(format!("line {number}: the key {key:?} is already listed"));
@@ -101,6 +103,15 @@ impl CellMap {
     }
 }
 
+fn line_error(number: usize, line: &[u8], cause: &str) -> String {
+    match str::from_utf8(line).ok().and_then(|line| InvisibleCharacter::find(line, None)) {
+        Some(InvisibleCharacter { name, column, .. }) => {
+            format!("line {number}: {cause}; it has {name} at column {column}")
+        }
+        None => format!("line {number}: {cause}"),
+    }
+}
+
 /// Returns a line's entry, or `None` for a comment or a blank line.
 fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
     let line = str::from_utf8(line.strip_suffix(b"\r").unwrap_or(line)).map_err(|_| "the text is not UTF-8")?;
@@ -108,7 +119,7 @@ fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
         return Err("the line is longer than 4096 bytes");
     }
     if line.contains(|c: char| c == '\u{feff}' || (c.is_control() && c != '\t')) {
-        return Err("the line has a byte order mark or a control character");
+        return Err("a line cannot contain a byte order mark or a control character");
     }
 
     let (key, owner, mark) = match *Vec::from_iter(line.split_ascii_whitespace()) {
@@ -117,7 +128,7 @@ fn parse_line(line: &[u8]) -> Result<Option<(&str, Placement)>, &'static str> {
         [key, ..] if key.starts_with('#') => return Err("a comment must begin in the first column"),
         [key, ..] if key != DEFAULT_KEY && key.contains('/') => return Err("a key cannot contain /"),
         ref words if words.iter().any(|word| has_invisible_character(word)) => {
-            return Err("the line has a no-break space or another invisible character");
+            return Err("an entry cannot contain an invisible character");
         }
         [key, ..] if has_punctuation_of_another_format(key) => {
             return Err("a key cannot be quoted, contain a comma or a semicolon, or end in a colon");
@@ -240,10 +251,10 @@ mod tests {
             (&b""[..], "no line names the default cell"),
             (b"acme east\n", "no line names the default cell"),
             (b"/ a\nk a\nk a", "line 3: the key \"k\" is already listed"),
-            (b"\xef\xbb\xbf/ a", "line 1: the line has a byte order mark"),
+            (b"\xef\xbb\xbf/ a", "line 1: a line cannot contain a byte order mark"),
             (b"\xff\xfe/\0", "line 1: the text is not UTF-8"),
-            (b"/ a\rk b\r", "line 1: the line has a byte order mark or a control"),
-            (b"/ a\nk\0 b", "line 2: the line has a byte order mark or a control"),
+            (b"/ a\rk b\r", "line 1: a line cannot contain a byte order mark or a control"),
+            (b"/ a\nk\0 b", "line 2: a line cannot contain a byte order mark or a control"),
             (&long_comment[..], "line 2: the line is longer"),
             (b"/ a\n # b", "line 2: a comment must begin"),
             (b"/ a\nk/ b", "line 2: a key cannot contain /"),
@@ -253,10 +264,10 @@ mod tests {
             (b"/ a\nk, b", "line 2: a key cannot be quoted"),
             (b"/ a\nk;l b", "line 2: a key cannot be quoted"),
             (b"/ a\nk: b", "line 2: a key cannot be quoted"),
-            ("/ a\nk\u{a0} b".as_bytes(), "line 2: the line has a no-break space"),
-            ("/ a\nk\u{202f}b".as_bytes(), "line 2: the line has a no-break space"),
-            ("/ a\n\u{200b}k b".as_bytes(), "line 2: the line has a no-break space"),
-            ("/ a\nk a moving-to b by token:m\u{a0}".as_bytes(), "line 2: the line has a no-break space"),
+            ("/ a\nk\u{a0} b".as_bytes(), "line 2: an entry cannot contain an invisible"),
+            ("/ a\nk\u{202f}b".as_bytes(), "line 2: an entry cannot contain an invisible"),
+            ("/ a\n\u{200b}k b".as_bytes(), "line 2: an entry cannot contain an invisible"),
+            ("/ a\nk a moving-to b by token:m\u{a0}".as_bytes(), "line 2: an entry cannot contain an invisible"),
             (b"/ a\nk", "line 2: expected"),
             (b"/ a # default", "line 1: expected"),
             (b"/ a\nk a moving-to b", "line 2: expected"),

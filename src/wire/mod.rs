@@ -4,6 +4,7 @@
 
 pub(crate) mod deflate;
 mod digits;
+pub(crate) mod event_splitter;
 pub(crate) mod http1;
 pub(crate) mod json;
 pub(crate) mod ndjson;

@@ -77,13 +77,40 @@ fn recorded_timing_sends_only_the_events_that_are_due() {
 }
 
 #[test]
+fn a_trace_may_have_every_form_that_pub_accepts() {
+    let [a, b] =
+        [("one", "tool.started"), ("two", "tool.failed")].map(|(session, kind)| event(session, 0).kind(kind).build());
+    let pretty = |event: &str| format!("{:#}", event.parse::<serde_json::Value>().unwrap());
+    let trace = TraceFile::new("forms");
+
+    for text in [
+        format!("\u{feff}{a}\r\n\u{feff}{b}\r\n"),
+        format!("\u{feff}{a}\u{feff}{b}"),
+        format!("[\n{},\n{}\n]\n", pretty(&a), pretty(&b)),
+    ] {
+        std::fs::write(&trace.0, &text).unwrap();
+        let relay = Relay::start_default();
+        let mut command = aep_load_command(
+            &trace.arguments_with_trace_flag("fanout --consumers 1 --events 20"),
+            relay.address(),
+            "aep",
+        );
+        let (status, _, stderr) = run_and_parse_report(&mut command);
+
+        assert_eq!(status, Some(0), "{text}: {stderr}");
+        let sessions = relay.get("/history").text();
+        assert!(["tool.started", "tool.failed"].iter().all(|kind| sessions.contains(kind)), "{text}: {sessions}");
+    }
+}
+
+#[test]
 fn a_trace_that_cannot_be_read_is_refused_with_its_line() {
     let relay = Relay::start_default();
     let trace = TraceFile::new("invalid");
     std::fs::write(&trace.0, "\n{\"aep\":").unwrap();
     let (status, _, stderr) =
         run_and_parse_report(&mut aep_load_command(&trace.arguments_with_trace_flag("fanout"), relay.address(), "aep"));
-    assert!(status == Some(2) && stderr.contains("line 2: invalid JSON"), "{stderr}");
+    assert!(status == Some(2) && stderr.contains("line 2: invalid-json"), "{stderr}");
 }
 
 #[test]

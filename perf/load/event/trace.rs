@@ -1,4 +1,4 @@
-//! Reads a JSONL file of recorded events and turns each event into a template for replay.
+//! Reads a file of recorded events and turns each event into a template for replay.
 //!
 //! A template is the event's text plus the ranges that a replay rewrites. Everything else keeps its bytes, so a
 //! replayed event has the size and the compressibility of the recorded one.
@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::load::input_file::{self, MemoryShare};
 use crate::load::process_stats::memory_limit_bytes;
 use crate::load::unit_format::format_bytes;
-use aep_relay::internals::decode_verbatim;
+use aep_relay::internals::{EventSplitter, InputEvent, decode_verbatim};
 
 /// Attributes whose values have a fixed vocabulary, and so are never scrambled.
 const FIXED_ATTRIBUTES: [&[u8]; 5] = [b"aep", b"type", b"agent", b"severity", b"capture"];
@@ -89,7 +89,7 @@ impl Trace {
         self.sessions.iter().flat_map(|session| &session.events).map(|event| event.text.len()).min().unwrap_or(0)
     }
 
-    /// Parses one event per line. Ignores blank lines and a byte order mark.
+    /// Parses the events in any form that `aep-relay pub` accepts.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = decode_verbatim(bytes).map_err(|error| error.to_string())?;
 
@@ -97,15 +97,15 @@ impl Trace {
         let mut numbers = HashMap::new();
         let mut skipped = 0;
         let line_bytes_max = memory_limit_bytes() / MEMORY_PER_LINE_BYTE;
-        let lines = (1..).zip(text.lines().flat_map(|line| line.split('\r')).map(|line| line.trim_ascii().as_bytes()));
-        for (number, line) in lines.filter(|(_, line)| !line.is_empty()) {
+        for input in split_events(&text) {
+            let InputEvent { line: number, json: line } = input?;
             if line.len() as u64 > line_bytes_max {
                 let limit = format_bytes(line_bytes_max as f64);
                 return Err(format!(
                     "line {number} exceeds the limit of {limit} (1/{MEMORY_PER_LINE_BYTE} of aep-load's memory)"
                 ));
             }
-            let Some((name, event)) = parse_event(line).map_err(|why| format!("line {number}: {why}"))? else {
+            let Some((name, event)) = parse_event(&line).map_err(|why| format!("line {number}: {why}"))? else {
                 skipped += 1;
                 continue;
             };
@@ -131,11 +131,25 @@ impl Trace {
     }
 }
 
+/// Yields the events of `text` in order, and any error after the events that precede it.
+fn split_events(text: &str) -> impl Iterator<Item = Result<InputEvent, String>> {
+    // Small parts keep the splitter from holding a second copy of the file.
+    const PART_BYTES: usize = 64 << 10;
+
+    let mut splitter = EventSplitter::new(usize::MAX);
+    text.as_bytes().chunks(PART_BYTES).map(Some).chain([None]).flat_map(move |part| {
+        let result = match part {
+            Some(part) => splitter.push(part),
+            None => splitter.finish(),
+        };
+        splitter.take_events().into_iter().map(Ok).chain(result.err().map(Err))
+    })
+}
+
 /// Returns the event's session and a template without edits, or `None` if the event lacks `session` or `seq`.
 fn parse_event(line: &[u8]) -> Result<Option<(String, Template)>, String> {
-    let event: Value = serde_json::from_slice(line).map_err(|error| {
-        format!("invalid JSON at column {}; a trace has one event per line, in UTF-8", error.column())
-    })?;
+    let event: Value = serde_json::from_slice(line)
+        .map_err(|error| format!("invalid-json: unexpected text at byte {} of the event", error.column()))?;
     let (Some(_), Some(event_type)) = (event["aep"].as_str(), event["type"].as_str()) else {
         return Err("not an AEP event: expected a JSON object with the strings `aep` and `type`".into());
     };
@@ -372,8 +386,8 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_the_cause() {
         for (text, expected) in [
-            (format!("{EVENT}\n\n{{"), "line 3: invalid JSON"),
-            (format!("[{EVENT}]"), "line 1: not an AEP event"),
+            (format!("{EVENT}\n\n{{"), "line 3: invalid-json"),
+            ("[{}]".to_owned(), "line 1: not an AEP event"),
             (EVENT.replace(":0}", ":\"0\"}"), "line 1: `session` must be a string and `seq` a number"),
             (String::new(), "the file has no event"),
         ] {

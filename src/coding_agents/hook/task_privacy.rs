@@ -4,8 +4,8 @@
 //! The relay must hide the task from consumers of metadata. The task's key is named like a child of a sensitive field.
 //! aep-relay removes such a key with its field, but the reference relay matches keys exactly.
 //!
-//! The relay must also still have the event that carried the prompt, which is the task's *origin*. A hook cannot tell an
-//! erasure from an eviction, so either ends the task. A stored event names the origin in a member that is never sent.
+//! The relay must also still have the event that carried the prompt, which is the task's *origin*. A hook cannot tell
+//! an erasure from an eviction, so either ends the task. A stored event names the origin in a member that is not sent.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

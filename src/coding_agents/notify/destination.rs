@@ -15,6 +15,7 @@ use ring::hmac;
 use ureq::http::Uri;
 
 use super::message::NotificationMessage;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::cli::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::client::backoff::Backoff;
@@ -79,11 +80,13 @@ impl PostOutcome {
 impl Destination {
     pub(super) fn new(command: &NotifyCommand) -> Result<Self, String> {
         let url = command.to.as_ref().ok_or("the destination is missing; set --to, --to-file or AEP_NOTIFY_TO")?;
-        let url: Uri = read_secret(url, "--to-file")?.parse().map_err(|_| INVALID_URL)?;
-        let (scheme, authority) = url.scheme_str().zip(url.authority()).ok_or(INVALID_URL)?;
+        let text = read_secret(url, "--to-file")?;
+        let invalid = |problem: &str| with_invisible_character(problem, &text, None);
+        let url: Uri = text.parse().map_err(|_| invalid(INVALID_URL))?;
+        let (scheme, authority) = url.scheme_str().zip(url.authority()).ok_or_else(|| invalid(INVALID_URL))?;
         let (credentials, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
         let origin = RelayUrl::parse(&format!("{scheme}://{host}")).ok().filter(|origin| origin.socket().is_none());
-        let origin = origin.ok_or(INVALID_URL)?;
+        let origin = origin.ok_or_else(|| invalid(INVALID_URL))?;
 
         let mut path = url.path();
         let mut topic = None;
@@ -92,14 +95,15 @@ impl Destination {
             let (root, name) = path.trim_end_matches('/').rsplit_once('/').unwrap_or_default();
             let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
             if !is_valid || !(1..=64).contains(&name.len()) {
-                return Err("an ntfy URL must end in a topic of up to 64 letters, digits, - and _".to_owned());
+                return Err(invalid("an ntfy URL must end in a topic of up to 64 letters, digits, - and _"));
             }
             path = &path[..=root.len()];
             topic = Some(name.to_owned());
         }
 
         let proxy = command.proxy.as_ref().map(|source| read_secret(source, "--proxy-file")).transpose()?;
-        let proxy = proxy.as_deref().map(parse_proxy).transpose()?;
+        let parse = |url: &str| parse_proxy(url).map_err(|problem| with_invisible_character(problem, url, None));
+        let proxy = proxy.as_deref().map(parse).transpose()?;
         let has_proxy = proxy.is_some();
 
         // The proxy itself may use TLS.
@@ -273,8 +277,10 @@ fn signing_keys(command: &NotifyCommand) -> Result<Vec<hmac::Key>, String> {
         (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
     };
     let keys: Option<Vec<_>> = secrets.split_whitespace().map(key).collect();
-    keys.filter(|keys| !keys.is_empty())
-        .ok_or_else(|| format!("the signing secret must be whsec_ followed by 24 to 64 bytes in base64; {advice}"))
+    keys.filter(|keys| !keys.is_empty()).ok_or_else(|| {
+        let rule = "the signing secret must be whsec_ followed by 24 to 64 bytes in base64";
+        format!("{}; {advice}", with_invisible_character(rule, &secrets, None))
+    })
 }
 
 /// Returns the `Authorization` header for a URL's percent-encoded `USER:PASSWORD`.

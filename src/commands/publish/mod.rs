@@ -27,8 +27,8 @@ use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
 use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
+pub(super) use crate::wire::event_splitter::InputEvent;
 use crate::wire::json::scan;
-pub(super) use input::InputEvent;
 use pacer::Pacer;
 use remembered_position::RememberedPosition;
 

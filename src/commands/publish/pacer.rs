@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::input::InputEvent;
+use crate::wire::event_splitter::InputEvent;
 
 /// A request that takes longer than this shows an outage, not the link's round-trip time.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use super::setting::{ConfigError, Setting, Settings, Source};
 use super::setting_scope::SettingScope;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::AuthSettings;
@@ -52,14 +53,16 @@ pub(super) fn read_secret<T>(
             let accepted = format!("the path of a file that holds {accepted}");
             let content = settings.read_file(&file, FILE_BYTES_MAX, &accepted)?;
             let problem = if content.is_empty() { "the file is empty" } else { "the file's content is invalid" };
-            let secret = parse(&content).ok_or_else(|| ConfigError::unusable_file(&file, &problem, &accepted))?;
+            let secret = parse(&content).ok_or_else(|| {
+                ConfigError::unusable_file(&file, &with_invisible_character(problem, &content, None), &accepted)
+            })?;
             Ok((Some(secret), file.source))
         }
         (Some(value), _) => {
-            let secret = value
-                .to_str()
-                .and_then(parse)
-                .ok_or_else(|| ConfigError::invalid_secret(name, "is invalid", accepted))?;
+            let secret = value.to_str().and_then(parse).ok_or_else(|| {
+                let problem = with_invisible_character("is invalid", &value.to_string_lossy(), None);
+                ConfigError::invalid_secret(name, &problem, accepted)
+            })?;
             Ok((Some(secret), Source::Environment))
         }
         (None, None) => Ok((None, Source::Default)),

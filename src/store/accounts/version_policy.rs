@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::wire::json::{Value, scan};
 
@@ -58,7 +59,8 @@ impl VersionPolicy {
 pub(super) fn read_policy_file(file: &Path) -> io::Result<ProtocolVersion> {
     let text = text_encoding::read_and_decode(File::open(file)?, 64 << 10)?;
     let rule = r#"the policy file must be a JSON object with one member, such as {"minimumVersion":"1.0"}"#;
-    parse_policy(text.as_bytes()).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, rule))
+    parse_policy(text.as_bytes())
+        .ok_or_else(|| io::Error::new(ErrorKind::InvalidData, with_invisible_character(rule, &text, None)))
 }
 
 /// Parses `{"minimumVersion":"M.m"}`. Other members are not allowed.

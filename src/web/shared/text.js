@@ -3,7 +3,7 @@
 
 /** Characters that break a line or change the direction of the text around them. */
 export const CONTROLS = /[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}]/gu;
-/** Every character that is not drawn or looks like a space, except the space itself. `terminal_escaping.rs` has the same rule. */
+/** Every character that is not drawn or looks like a space, except the space itself. `invisible_characters.rs` has the same rule. */
 const INVISIBLE = /((?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}\u2800])/u;
 
 /** Returns the symbol that stands for an invisible character. @param {string} character */

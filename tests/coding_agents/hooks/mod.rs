@@ -16,6 +16,7 @@ mod erasure_elsewhere;
 mod event_mapping;
 mod faulty_proxy;
 mod install;
+mod invisible_characters;
 mod presence;
 mod question_content;
 mod question_ends;

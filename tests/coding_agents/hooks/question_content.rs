@@ -182,7 +182,10 @@ fn an_mcp_form_goes_to_the_terminal_only_if_masking_makes_its_choices_equal() {
     for field in [
         json!({"enum": [ada, "nobody", bob]}),
         json!({"type": "array", "items": {"enum": [ada, bob]}}),
-        json!({"oneOf": [{"const": "a", "title": "Mail", "description": ada}, {"const": "b", "title": "Mail", "description": bob}]}),
+        json!({"oneOf": [
+            {"const": "a", "title": "Mail", "description": ada},
+            {"const": "b", "title": "Mail", "description": bob},
+        ]}),
     ] {
         let (hook, question) = setup.ask_question(&form(field), &[]);
         hook.expect_no_decision("choices look the same");

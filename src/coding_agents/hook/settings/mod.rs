@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use super::event_mapping::read_text_member;
 use super::question::array_elements;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::cli::CodingAgent;
 use crate::wire::json::{Kind, Value, scan, value_at};
 use comments::CommentedJson;
@@ -40,8 +41,9 @@ impl<'a> AgentSettings<'a> {
         if json.without_comments().trim().is_empty() {
             json.replace_keeping_comments(0..text.len(), "{}\n");
         }
-        let root =
-            scan(json.without_comments().as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
+        let root = scan(json.without_comments().as_bytes())
+            .map_err(|error| with_invisible_character(format!("it is not valid JSON: {error}"), text, Some(error.at)))?
+            .root;
         if root.kind != Kind::Object || root.member("hooks").is_some_and(|hooks| hooks.kind != Kind::Object) {
             return Err("it must be a JSON object, and so must its member \"hooks\"".to_owned());
         }

@@ -13,6 +13,7 @@ use toml::de::{DeString, DeTable, DeValue};
 use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
 use super::table::{SettingRow, all_setting_rows};
 use super::unknown_variables::closest_setting_name;
+use crate::base::invisible_characters::{InvisibleCharacter, with_invisible_character};
 use crate::ops::auth_settings::AuthSettings;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -37,14 +38,18 @@ pub(super) fn read_config_file(
 fn parse_top_level_keys(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
     let lines = LineIndex::new(text);
     let line_at = |at: usize| lines.line_number_at(at);
-    let refusal = |at, problem: &str| ConfigError::at_line(path, line_at(at), problem);
+    let refusal =
+        |at, problem: &str| ConfigError::at_line(path, line_at(at), &with_invisible_character(problem, text, Some(at)));
 
     let table = DeTable::parse(text)
         .map_err(|error| {
-            refusal(
-                error.span().map_or(0, |span| span.start),
-                &format!("invalid TOML: {}; {SYNTAX_HINT}", error.message()),
-            )
+            let at = error.span().map_or(0, |span| span.start);
+            // The parser takes such a character for a part of the value, and would advise quoting it.
+            let problem = match InvisibleCharacter::find(text, Some(at)) {
+                Some(found) => format!("{found}; delete it, or replace it with a plain space"),
+                None => format!("{}; {SYNTAX_HINT}", error.message()),
+            };
+            ConfigError::at_line(path, line_at(at), &format!("invalid TOML: {problem}"))
         })?
         .into_inner();
     let mut entries: Vec<_> = table.into_iter().filter(|(key, _)| key.get_ref() != "auth").collect();

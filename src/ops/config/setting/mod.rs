@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::setting_scope::SettingScope;
 use super::watched_files::{FileReader, LoadedFiles};
+use crate::base::invisible_characters::name_if_invisible;
 use crate::base::text_encoding;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
@@ -27,11 +28,11 @@ impl ConfigError {
 
     /// Reports a problem with the file that a setting names.
     pub(super) fn unusable_file(setting: &Setting, problem: &dyn fmt::Display, accepted: &str) -> Self {
-        Self(format!("{} is {:?}: {problem}; accepted: {accepted}", setting.name, setting.value))
+        Self(format!("{}: {problem}; accepted: {accepted}", setting.describe(&setting.value)))
     }
 
     fn invalid_value(setting: &Setting, accepted: &str) -> Self {
-        Self(format!("{} is {:?}; accepted: {accepted}", setting.name, without_url_secrets(&setting.value)))
+        Self(format!("{}; accepted: {accepted}", setting.describe(&without_url_secrets(&setting.value))))
     }
 
     /// Reports an error at a line of a file. Unprintable characters are escaped, but quotes are not.
@@ -105,6 +106,16 @@ pub(super) struct Setting {
     pub(super) source: Source,
     /// The unparsed value. Invalid UTF-8 in a variable is replaced with U+FFFD.
     pub(super) value: String,
+}
+
+impl Setting {
+    /// Returns the name and the `shown` value for an error. Quoting already writes a control character as an escape.
+    fn describe(&self, shown: &str) -> String {
+        match self.value.chars().filter(|character| !character.is_ascii_control()).find_map(name_if_invisible) {
+            Some(invisible) => format!("{} is {shown:?}, which has {invisible}", self.name),
+            None => format!("{} is {shown:?}", self.name),
+        }
+    }
 }
 
 /// Reads settings from flags, variables and fallback values.

@@ -9,8 +9,8 @@ use crate::support::temp_home::TempHome;
 use crate::support::*;
 
 #[allow(dead_code, reason = "only the rule is tested")]
-#[path = "../../../../src/client/terminal_escaping.rs"]
-mod terminal_escaping;
+#[path = "../../../../src/base/invisible_characters.rs"]
+mod rule;
 
 const TEXT_MODULE: &str = include_str!("../../../../src/web/shared/text.js");
 
@@ -40,8 +40,7 @@ fn the_page_and_the_commands_escape_the_same_characters() {
 
     for character in '\0'..=char::MAX {
         let code = u32::from(character);
-        let is_escaped = terminal_escaping::escape_question_text(character.encode_utf8(&mut [0; 4])).starts_with("\\u")
-            || matches!(character, '\n' | '\r' | '\t');
+        let is_escaped = rule::is_invisible(character);
         if is_escaped != revealed.contains(&code) {
             // Rust and the browser may have different versions of Unicode. Each escapes what it does not know.
             let is_known_to_rust = format!("a{character}").escape_debug().count() == 2;

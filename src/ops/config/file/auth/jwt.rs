@@ -122,7 +122,7 @@ impl AuthReader<'_> {
         let roots =
             self.read_optional_key(node, "ca-file", Self::read_file)?.map(|text| parse_certificates(&text)).transpose();
         if let Some(content) = self.read_optional_key(node, "bearer-token-file", Self::read_file)? {
-            parse_bearer_token_file(&content).map_err(|problem| self.error_at(node, problem))?;
+            parse_bearer_token_file(&content).map_err(|problem| self.error_at(node, &problem))?;
         }
         let bearer_file = self.read_optional_key(node, "bearer-token-file", Self::read_setting)?;
 

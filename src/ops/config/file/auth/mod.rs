@@ -8,6 +8,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::LineIndex;
+use crate::base::invisible_characters::with_invisible_character;
 use crate::base::text_encoding;
 use crate::ops::auth::{Token, hash_token};
 use crate::ops::auth_settings::{ANONYMOUS, AuthSettings, NamedToken, PrincipalLimits};
@@ -26,6 +27,7 @@ type TomlNode<'a> = Spanned<DeValue<'a>>;
 struct AuthReader<'a> {
     settings: &'a Settings<'a>,
     path: &'a str,
+    text: &'a str,
     lines: LineIndex,
 }
 
@@ -37,7 +39,7 @@ pub(super) fn read_auth_table(
 ) -> Result<Option<AuthSettings>, ConfigError> {
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
-    let reader = AuthReader { settings, path, lines: LineIndex::new(text) };
+    let reader = AuthReader { settings, path, text, lines: LineIndex::new(text) };
     let table = reader.read_table(auth, "[auth]", &["token", "jwt", "anonymous", "limit"])?;
     let tokens = reader
         .read_list(table.get("token"), "auth.token must be an array of tables; start each entry with [[auth.token]]")?;
@@ -57,7 +59,8 @@ impl AuthReader<'_> {
         let name = self.read_string(node, "name")?;
         let token = self.read_file(node, "file")?;
         if Token::parse(token.as_bytes()).is_none() {
-            return Err(self.error_at(node, &format!("the token file is invalid; expected {}", Token::ACCEPTED)));
+            let problem = with_invisible_character("the token file is invalid", &token, None);
+            return Err(self.error_at(node, &format!("{problem}; expected {}", Token::ACCEPTED)));
         }
         inline.remove("name");
         inline.remove("file");
@@ -189,14 +192,16 @@ impl AuthReader<'_> {
 
     fn read_setting(&self, table: &TomlNode<'_>, key: &str) -> Result<Setting, ConfigError> {
         Ok(Setting {
-            name: self.error_at(table, key).to_string(),
+            name: ConfigError::at_line(self.path, self.lines.line_number_at(table.span().start), key).to_string(),
             source: Source::File,
             value: self.read_string(table, key)?,
         })
     }
 
     fn error_at(&self, node: &TomlNode<'_>, problem: &str) -> ConfigError {
-        ConfigError::at_line(self.path, self.lines.line_number_at(node.span().start), problem)
+        let at = node.span().start;
+        let problem = with_invisible_character(problem, self.text, Some(at));
+        ConfigError::at_line(self.path, self.lines.line_number_at(at), &problem)
     }
 }
 
