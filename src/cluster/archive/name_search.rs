@@ -77,12 +77,29 @@ async fn search_records(
     listing: &mut NameListing,
     records: RangeInclusive<u64>,
 ) -> Result<(), String> {
-    let (mut next, last) = records.into_inner();
     if listing.last_named_record() > context.catalog().last_read_sequence().get() {
         listing.mark_incomplete(STREAM_CHANGED);
         return Ok(());
     }
 
+    let last = *records.end();
+    let next = read_session_names(context, records, |name, sequence| {
+        listing.add(name, sequence);
+        !listing.is_full()
+    })
+    .await?;
+    listing.end_search_page(next..=last);
+    Ok(())
+}
+
+/// Passes the session and the sequence number of each record to `on_session`, until that returns false or the page's
+/// time is over. Returns the sequence number at which the next page begins.
+pub(super) async fn read_session_names(
+    context: &ClusterContext,
+    records: RangeInclusive<u64>,
+    mut on_session: impl FnMut(&str, u64) -> bool,
+) -> Result<u64, String> {
+    let (mut next, last) = records.into_inner();
     let mut parser = Parser::lenient(context.shared.fingerprinter.clone());
     let mut reader = context.stream.open_reader(next, String::new()).await?;
     reader.enable_slow_start(context.stream.round_trip_time());
@@ -93,28 +110,28 @@ async fn search_records(
     loop {
         let stored = reader.next_record().await?;
         next = next.max(stored.sequence + 1);
-        if !context.erasures().is_forgotten(stored.topic, stored.sequence) {
-            add_session_name(listing, &stored, &mut parser);
-        }
+        let is_erased = context.erasures().is_forgotten(stored.topic, stored.sequence);
+        let wants_more = is_erased || report_session(&stored, &mut parser, &mut on_session);
 
-        if next > last || listing.is_full() || started.elapsed() >= PAGE_TIME {
+        if next > last || !wants_more || started.elapsed() >= PAGE_TIME {
             break;
         }
         tokio::task::consume_budget().await;
     }
     reader.close().await;
 
-    listing.end_search_page(next..=last);
     context.metrics.cluster_cold_reads.increment();
-    Ok(())
+    Ok(next)
 }
 
-/// Adds the session of a record's first event. All events of a record belong to one session.
-fn add_session_name(listing: &mut NameListing, stored: &StoredRecord, parser: &mut Parser) {
-    let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
+/// Passes the session of a record's first event to `on_session`, and returns false if that does. All events of a record
+/// belong to one session.
+fn report_session(stored: &StoredRecord, parser: &mut Parser, on_session: &mut impl FnMut(&str, u64) -> bool) -> bool {
+    let Ok(record) = ParsedRecord::parse(&stored.payload) else { return true };
     for (_, line) in record.lines(stored.sequence) {
         if let Some(event) = line.event(parser) {
-            return event.session().into_iter().for_each(|name| _ = listing.add(name, stored.sequence));
+            return event.session().is_none_or(|name| on_session(name, stored.sequence));
         }
     }
+    true
 }

@@ -508,13 +508,11 @@ impl ClusterNode {
     }
 
     fn search_keys(&self, request: KeySearchRequest) {
-        request.serve(|search| {
-            if !self.view.has_joined {
-                return Err("this relay is still indexing the NATS stream".into());
-            }
-            self.context.catalog().search_keys(search);
-            Ok(())
-        });
+        if self.view.has_joined {
+            archive::serve_key_search(&self.context, request);
+        } else {
+            request.serve(|_| Err("this relay is still indexing the NATS stream".into()));
+        }
     }
 
     fn begin_erasure(&mut self, core: CoreId, request: Box<EraseRequest>) {

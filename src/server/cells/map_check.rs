@@ -1,6 +1,7 @@
 //! Refuses a new cell map that takes away a key whose events this relay retains.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::stored_keys::StoredKeys;
 use super::{NAMED_KEYS_MAX, shell_word};
@@ -8,15 +9,31 @@ use crate::base::excerpt::excerpt;
 use crate::ops::cells::{Cell, DEFAULT_KEY, is_movable_key};
 use crate::relay::mail::key_search::{KeySearch, KeySet};
 
+/// How long one check reads a cluster's stream. Other settings wait for it, and the next check continues from there.
+const STREAM_SEARCH_TIME: Duration = Duration::from_secs(5);
+
+const STREAM_SEARCH_UNFINISHED: &str =
+    "the cluster's index lacks some sessions, and the relay is still searching the NATS stream for them";
+
 /// Returns the reasons for which `new` must not replace `current`, one for each key. Blocks while it searches.
 pub(super) fn reasons_to_refuse(store: &StoredKeys, current: &Cell, new: &Cell) -> Vec<String> {
     let taken = KeySet::new(current.map.keys().chain(new.map.keys()), |key| is_taken_away(current, new, key));
     let must_catch_up = true;
-    // The search cannot skip the names without `/`, which may be many.
-    let is_enough =
-        |search: &KeySearch| search.found().len() > NAMED_KEYS_MAX || search.found().contains_key(DEFAULT_KEY);
+    let started = Instant::now();
+    let is_enough = |search: &KeySearch| {
+        let found = search.found();
+        let must_stop_reading = !found.is_empty() || started.elapsed() >= STREAM_SEARCH_TIME;
+        // The search cannot skip the names without `/`, which may be many.
+        found.len() > NAMED_KEYS_MAX
+            || found.contains_key(DEFAULT_KEY)
+            || (search.is_reading_stream() && must_stop_reading)
+    };
 
-    match store.search(&Arc::new(taken), must_catch_up, is_enough) {
+    let searched = store.search(&Arc::new(taken), must_catch_up, is_enough).and_then(|search| {
+        let is_conclusive = search.is_finished() || !search.found().is_empty();
+        if is_conclusive { Ok(search) } else { Err(STREAM_SEARCH_UNFINISHED.to_owned()) }
+    });
+    match searched {
         Ok(search) => {
             let named = search.found().iter().take(NAMED_KEYS_MAX).map(|(key, session)| describe(new, key, session));
             let more = (search.found().len() > NAMED_KEYS_MAX).then(|| "the same applies to further keys".to_owned());

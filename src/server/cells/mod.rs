@@ -39,8 +39,8 @@ impl CellGuard {
         metrics: Arc<CoreMetrics>,
     ) -> io::Result<Option<Self>> {
         let Some(cell) = config.cell.clone() else { return Ok(None) };
-        let store = StoredKeys::new(config, poster);
-        Ok(Some(Self { monitor: unowned_keys::start(store.clone(), cell, metrics)?, store }))
+        let monitor = unowned_keys::start(StoredKeys::new(config, poster.clone()), cell, metrics)?;
+        Ok(Some(Self { store: StoredKeys::new(config, poster), monitor }))
     }
 
     /// Returns the reasons for which `new` must not replace `current`, if any. Blocks while it searches the store.

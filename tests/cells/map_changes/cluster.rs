@@ -68,6 +68,44 @@ fn without_nats_only_a_map_that_takes_a_key_away_waits() {
     wait_until("the map loads by itself", || cell.owner("new") == "east");
 }
 
+/// Publishes enough sessions to displace all earlier ones from an index of 4 MiB.
+fn fill_index(cell: &CellRelay, name: impl Fn(usize) -> String) {
+    let others = Vec::from_iter((0..3000).map(name));
+    cell.publish(&Vec::from_iter(others.iter().map(String::as_str)));
+    cell.wait_for_log("more sessions than this relay can index");
+}
+
+/// Returns the refusal of a map, once the relay has searched the stream far enough.
+fn refusal_after_search(cell: &CellRelay, map: &str) -> String {
+    wait_until("the search ends", || !cell.expect_refusal(map).contains("still searching"));
+    cell.expect_refusal(map)
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_dropped_key_counts_among_many_keys_and_until_its_last_session_is_erased() {
+    let nats = Nats::start();
+    let mut cell = start_member(&nats, &[("AEP_CLUSTER_COLD_BYTES", "4MiB"), ("AEP_CLUSTER_BYTES", "16MiB")]);
+    fill_index(&cell, |number| format!("key-{number}/s"));
+    ["acme/a", "acme/b", "acme/c"].into_iter().for_each(|name| cell.publish(&[name]));
+    fill_index(&cell, |number| format!("other/{number}"));
+
+    cell.write_map("/ west\nnew east");
+    wait_until("a new key can be listed", || cell.reload().is_ok());
+    for session in ["acme/c", "acme/b"] {
+        cell.erase_in_one_request(session);
+        assert!(refusal_after_search(&cell, ASSIGNED).contains("the key \"acme\""));
+    }
+
+    // In a cell that is not the default, the map does not name the key.
+    let all_but_acme = String::from_iter((0..3000).map(|number| format!("key-{number} west\n")));
+    cell.restart_with(&format!("/ east\nother west\n{all_but_acme}"));
+    cell.wait_for_unowned_keys(1);
+    cell.wait_for_log("--prefix acme/ --old-copy");
+    cell.erase(&["--prefix", "acme/", "--old-copy"]).unwrap();
+    cell.wait_for_unowned_keys(0);
+}
+
 #[test]
 #[ignore = "needs nats-server"]
 fn a_key_counts_although_a_full_index_has_dropped_its_sessions() {
@@ -75,14 +113,12 @@ fn a_key_counts_although_a_full_index_has_dropped_its_sessions() {
     let settings = [("AEP_CLUSTER_COLD_BYTES", "4MiB")];
     let first = start_member(&nats, &settings);
     first.publish(&["acme/s", "acme/t"]);
-    let others = Vec::from_iter((0..3000).map(|number| format!("other/{number}")));
-    first.publish(&Vec::from_iter(others.iter().map(String::as_str)));
-    first.wait_for_log("more sessions than this relay can index");
+    fill_index(&first, |number| format!("other/{number}"));
 
     let second = start_member(&nats, &settings);
     for cell in [&first, &second] {
         cell.load("/ west\nnew east");
-        assert!(cell.expect_refusal(ASSIGNED).contains("the key \"acme\""));
+        assert!(refusal_after_search(cell, ASSIGNED).contains("the key \"acme\""));
     }
     first.load(LEAVING);
     first.load(ASSIGNED);
@@ -90,5 +126,5 @@ fn a_key_counts_although_a_full_index_has_dropped_its_sessions() {
 
     first.erase(&["--prefix", "acme/", "--old-copy"]).unwrap();
     first.wait_for_unowned_keys(0);
-    second.load(ASSIGNED);
+    wait_until("the map loads", || second.reload().is_ok());
 }

@@ -4,6 +4,9 @@
 //! skips the key's other sessions, so its cost does not depend on how many sessions or events the keys have. Only a
 //! wanted key's sessions without events are visited one by one. So are names without `/`, if unlisted keys are wanted.
 
+#[cfg(feature = "cluster")]
+mod dropped_sessions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::ops::Bound;
@@ -17,7 +20,7 @@ use crate::ops::cells::{CHECK_SESSION, DEFAULT_KEY, key_of_prefix, key_of_sessio
 const STEP_LOOKUPS: usize = if cfg!(test) { 2 } else { 256 };
 
 /// A set of keys: either a list, or all keys except a list.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct KeySet {
     includes_unlisted: bool,
     /// The keys that differ from the unlisted ones, each followed by `/`.
@@ -53,6 +56,17 @@ pub(crate) struct KnownSession {
     pub(crate) has_events: bool,
 }
 
+/// What a search of a cluster leaves for the next one, so that the stream is not read again.
+#[derive(Debug, Clone, Default)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster drops sessions"))]
+pub(crate) struct KnownKeys {
+    wanted: Arc<KeySet>,
+    /// Every wanted key that has an event up to this arrival number is in `sessions`.
+    until: u64,
+    /// One session of each key, with the arrival number of one of its events.
+    sessions: BTreeMap<Box<str>, (Arc<str>, u64)>,
+}
+
 /// The state of a search, which goes through the names in ascending order.
 #[derive(Debug)]
 pub(crate) struct KeySearch {
@@ -62,11 +76,26 @@ pub(crate) struct KeySearch {
     /// The wanted keys that have events, each with the name of one session.
     found: BTreeMap<Box<str>, Arc<str>>,
     lookups: u32,
+    known: KnownKeys,
+    /// How far a cluster's index had read the stream at the first step.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster drops sessions"))]
+    last_arrival: Option<u64>,
+    /// Whether the names have been examined, and a cluster must still read its stream for dropped sessions.
+    is_reading_stream: bool,
 }
 
 impl KeySearch {
-    pub(crate) fn new(wanted: Arc<KeySet>) -> Self {
-        Self { next: wanted.first_name_from(String::new()), wanted, found: BTreeMap::new(), lookups: 0 }
+    pub(crate) fn new(wanted: Arc<KeySet>, known: KnownKeys) -> Self {
+        let next = wanted.first_name_from(String::new());
+        Self { wanted, next, found: BTreeMap::new(), lookups: 0, known, last_arrival: None, is_reading_stream: false }
+    }
+
+    pub(crate) fn known_keys(&self) -> &KnownKeys {
+        &self.known
+    }
+
+    pub(crate) fn is_reading_stream(&self) -> bool {
+        self.is_reading_stream
     }
 
     /// Begins again at the lowest name, for another core's buffers. It keeps the keys that it has found.
@@ -75,7 +104,7 @@ impl KeySearch {
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.next.is_none()
+        self.next.is_none() && !self.is_reading_stream
     }
 
     pub(crate) fn found(&self) -> &BTreeMap<Box<str>, Arc<str>> {
@@ -105,7 +134,7 @@ impl KeySearch {
     }
 
     /// Records a session that has events, if its key is wanted.
-    pub(crate) fn add_session_with_events(&mut self, name: &str) {
+    fn add_session_with_events(&mut self, name: &str) {
         if self.wanted.includes_session(name) {
             self.found.entry(key_of_session(name).into()).or_insert_with(|| name.into());
         }
@@ -152,7 +181,7 @@ mod tests {
     /// Searches sessions, each given with whether it has events. Returns the found keys and the number of lookups.
     fn search(sessions: &BTreeMap<String, bool>, listed: &[&str], wants_listed: bool) -> (Vec<String>, u32) {
         let wanted = KeySet::new(listed.iter().copied(), |key| listed.contains(&key) == wants_listed);
-        let mut search = KeySearch::new(Arc::new(wanted));
+        let mut search = KeySearch::new(Arc::new(wanted), KnownKeys::default());
         while !search.is_finished() {
             search.step(|start| {
                 let (name, has_events) = sessions.range(start.to_owned()..).next()?;
