@@ -204,6 +204,16 @@ fn an_mcp_form_goes_to_the_terminal_only_if_masking_makes_its_choices_equal() {
     }
 }
 
+#[test]
+fn a_default_among_equally_masked_names_has_the_number_of_its_choice() {
+    let setup = HookFixture::new("claude-code");
+    let (ada, bob) = ("ada@example.org", "bob@example.org");
+    let choices = json!([{"const": ada, "description": "Sales"}, {"const": bob, "description": "Support"}]);
+
+    let data = form_payload(&setup, &json!({"to": {"oneOf": choices, "default": bob}}), &[]);
+    assert_eq!(data["fields"][0]["label"], "to\ndefault: [REDACTED:pii] (2)");
+}
+
 fn form_payload(setup: &HookFixture, properties: &Value, flags: &[&str]) -> Value {
     let schema = json!({"description": "For token=hunter2", "properties": properties});
     question_payload(

@@ -36,6 +36,8 @@ pub(crate) struct McpField {
     id: String,
     name: String,
     choices: Vec<McpChoice>,
+    /// See [`has_equal_masked_choices`].
+    is_ambiguous: bool,
 }
 
 struct McpChoice {
@@ -75,8 +77,7 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
     let schema =
         input.root.non_null_member("requested_schema").or_else(|| input.root.non_null_member("requestedSchema"));
     let opens_url = input.identifier_member("mode").as_deref() == Some("url");
-    let (mut fields, mcp_fields) =
-        schema.filter(|_| !opens_url).and_then(|schema| form_fields(schema, &mut text)).unzip();
+    let (fields, mcp_fields) = schema.filter(|_| !opens_url).and_then(|schema| form_fields(schema, &mut text)).unzip();
 
     let count = fields.as_ref().map_or(0, Vec::len);
     let mut prompt =
@@ -86,14 +87,11 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
     prompt.extend(schema.and_then(|schema| description_lines(schema, &mut text)));
 
     let server = input.identifier_member("mcp_server_name");
-    if fields.iter().flatten().any(has_equal_masked_choices) {
+    if mcp_fields.iter().flatten().any(|field: &McpField| field.is_ambiguous) {
         return AgentQuestion::new(input, &text, "input", server, Some(prompt.into()), None)
             .into_terminal_only(EQUAL_CHOICES);
     }
 
-    for field in fields.iter_mut().flatten() {
-        number_equal_names(field.choices.iter_mut().map(|choice| &mut choice.label));
-    }
     let mut question = AgentQuestion::new_form_question(input, &text, server, prompt, fields);
     if question.terminal_only.is_none() {
         let options = if count == 0 { CONFIRMATION_OPTIONS } else { FORM_OPTIONS };
@@ -104,9 +102,9 @@ pub(super) fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>
 }
 
 /// Returns whether two choices have the same masked name and description, so that the user could only guess.
-fn has_equal_masked_choices(field: &FormField) -> bool {
+fn has_equal_masked_choices(choices: &[FormChoice]) -> bool {
     let mut labels = HashSet::new();
-    field.choices.iter().any(|choice| has_mask(&choice.label) && !labels.insert(&choice.label))
+    choices.iter().any(|choice| has_mask(&choice.label) && !labels.insert(&choice.label))
 }
 
 /// Returns the fields of a schema, or `None` if it is not a flat form.
@@ -177,7 +175,9 @@ fn form_field(
 ) -> Option<(FormField, McpField)> {
     let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
     let (multi, integer) = (kind == "array", kind == "integer");
-    let (choices, originals) = form_choices(if multi { property.member("items")? } else { property }, text)?;
+    let (mut choices, originals) = form_choices(if multi { property.member("items")? } else { property }, text)?;
+    let is_ambiguous = has_equal_masked_choices(&choices);
+    number_equal_names(choices.iter_mut().map(|choice| &mut choice.label));
 
     let kind = match kind.as_str() {
         _ if !choices.is_empty() => "select",
@@ -214,7 +214,7 @@ fn form_field(
     constraints.extend(format.map(|format| ("format".to_owned(), format.into())));
     constraints.extend(property.non_null_member("pattern").map(|_| ("single_line".to_owned(), true.into())));
 
-    let original = McpField { id: id.clone(), name: name.to_owned(), choices: originals };
+    let original = McpField { id: id.clone(), name: name.to_owned(), choices: originals, is_ambiguous };
     let (min, max, kind) = (limit("minimum"), limit("maximum"), kind.to_owned());
     let field =
         FormField { id, kind, label, required, multi, choices, min, max, integer, constraints, ..FormField::default() };
