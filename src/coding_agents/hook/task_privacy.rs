@@ -157,6 +157,11 @@ impl TaskCheck<'_> {
     }
 }
 
+/// Returns a stored event without its task, so that sending it causes no check.
+pub(super) fn without_task(event: &str) -> String {
+    StoredTask::find(event).map_or_else(|| event.to_owned(), |task| task.event_to_send(false))
+}
+
 fn has_position(events: &[&str], position: Position) -> bool {
     let mut positions = events.iter().rev().filter_map(|event| EventPosition::read(value_at(event, 0)?));
     positions.any(|found| (found.epoch, found.seq) == (position.epoch, position.seq))

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::content_filter::ContentPolicy;
 use super::event_mapping::finish_json;
-use super::{host_and_branch, session};
+use super::{host_and_branch, session, task_privacy};
 use crate::cli::HookCommand;
 use crate::client::error::LinkError;
 use crate::client::event_builder;
@@ -91,7 +91,10 @@ impl TokenProbe<'_> {
     /// Returns whether the relay would accept `event` or any of the samples in `session`.
     pub(super) fn may_publish_in_session(&self, session: &str, event: &str) -> Result<bool, LinkError> {
         let session = if session.is_empty() { self.new_session_name() } else { session.to_owned() };
-        for line in SAMPLE_TYPES.iter().map(|kind| self.sample_event(kind, &session)).chain([event.to_owned()]) {
+        // The task's prompt may still be in the backlog, and a check would take it for erased.
+        let event = task_privacy::without_task(event);
+
+        for line in SAMPLE_TYPES.iter().map(|kind| self.sample_event(kind, &session)).chain([event]) {
             match self.post_invalid_batch(&line) {
                 Ok(()) => return Ok(true),
                 Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {}

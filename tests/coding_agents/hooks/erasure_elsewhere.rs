@@ -68,6 +68,19 @@ fn a_token_that_may_only_publish_keeps_its_task_until_the_session_is_erased() {
 }
 
 #[test]
+fn a_task_stays_while_its_refused_prompt_waits_in_the_backlog() {
+    let setup = fixture_with_scoped_token("claude-code", "publish = [{ session = 'other*' }]");
+    for input in [prompt_input(PROMPT), stop_input()] {
+        let hook =
+            HookProcess::start(setup.hook_command(&[REDACTED]).env("AEP_TOKEN", "team-secret"), &input.to_string());
+        hook.expect_no_decision("unsent events are kept");
+    }
+
+    setup.run_hooks_with_token(TOKEN, &[prompt_input("go on"), stop_input()]);
+    assert_eq!(setup.finished_tasks(), json!([PROMPT, PROMPT]));
+}
+
+#[test]
 fn a_question_after_the_erasure_lacks_the_task_and_can_be_answered() {
     let setup = HookFixture::new("claude-code");
     setup.run_hook(&prompt_input(PROMPT), &[REDACTED]);
