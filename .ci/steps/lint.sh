@@ -65,10 +65,11 @@ lint_ci() {
     grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
 }
 
-# Builds the manual in target/book, and checks its links.
+# Builds the manual in target/book, and checks its links and its search.
 book() {
     steps install_mdbook
     .ci/book/build.py target/book
+    node .ci/book/check-search.mjs target/book
 }
 
 dependencies() {
