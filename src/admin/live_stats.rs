@@ -12,6 +12,7 @@ use crate::wire::json::{ObjectWriter, array};
 use super::relay_handles::RelayHandles;
 use super::state_endpoint;
 use super::store_failures::StoreFailures;
+use super::tail::TailTraffic;
 
 /// The number of samples retained.
 const SECONDS: usize = 300;
@@ -34,6 +35,7 @@ const COUNTED: [(&str, CounterReader); 7] = [
 pub(super) struct StatsHistory {
     seconds: VecDeque<Vec<u8>>,
     cores: Vec<Arc<CoreMetrics>>,
+    tail_traffic: Arc<TailTraffic>,
     /// The totals at the last sample, in the order of [`COUNTED`].
     counted: [u64; COUNTED.len()],
     /// The delivery latency histogram at the last sample.
@@ -53,7 +55,21 @@ impl StatsHistory {
         let delivered = vec![0; Histogram::ENDS_US.len() + 1];
         let seconds = VecDeque::with_capacity(SECONDS);
         let busy_percent = busy.clone();
-        Self { seconds, cores, counted: [0; COUNTED.len()], delivered, busy, busy_percent, at: 0 }
+        Self {
+            seconds,
+            cores,
+            tail_traffic: Arc::default(),
+            counted: [0; COUNTED.len()],
+            delivered,
+            busy,
+            busy_percent,
+            at: 0,
+        }
+    }
+
+    /// Returns the counters in which a `/tail` stream records its traffic.
+    pub(super) fn tail_traffic(&self) -> Arc<TailTraffic> {
+        Arc::clone(&self.tail_traffic)
     }
 
     pub(super) fn busy_percent(&self) -> &[u64] {
@@ -75,7 +91,14 @@ impl StatsHistory {
         second.number("t", at);
 
         for ((name, count), before) in COUNTED.iter().zip(&mut self.counted) {
-            let now: u64 = self.cores.iter().map(|core| count(core)).sum();
+            let total: u64 = self.cores.iter().map(|core| count(core)).sum();
+            let to_tails = match *name {
+                "deliveries" => self.tail_traffic.events(),
+                "bytes_out" => self.tail_traffic.bytes(),
+                _ => 0,
+            };
+            // A tail counts an event shortly after a core does. The total must not fall when the tail catches up.
+            let now = total.saturating_sub(to_tails).max(*before);
             // Round up, so that any activity is visible.
             second.number(name, (now.saturating_sub(std::mem::replace(before, now)) * 1000).div_ceil(passed));
         }

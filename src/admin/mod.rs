@@ -222,7 +222,7 @@ impl AdminListener {
             return Err(Refusal::new(HttpCode::Busy, "too many /tail streams are open; close one and retry")
                 .response(refusal::retry_after_header()));
         }
-        let tail = TailStream::start(&self.watched, conn, request).map_err(|_| {
+        let tail = TailStream::start(&self.watched, conn, request, self.history.tail_traffic()).map_err(|_| {
             Refusal::new(HttpCode::Busy, "cannot start a thread; retry later").response(refusal::retry_after_header())
         })?;
         out.open_event_stream(conn, transport_binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));

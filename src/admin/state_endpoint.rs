@@ -61,13 +61,18 @@ pub(super) fn begin_core_json(metrics: &CoreMetrics, busy_percent: u64) -> Objec
 /// Returns the usage and maximum of each process-wide limit and of the disk, as a JSON array.
 ///
 /// `history-bytes` is the size of `history.db` against `AEP_HISTORY_BYTES`. With any database in the data directory,
-/// `disk-bytes` describes its file system, measured every five seconds: `max` less `used` is the free space.
+/// `disk-bytes` describes its file system, measured every five seconds: `max` less `used` is the free space. With a
+/// stored history, `reserved` is the part of the free space that new events may not use.
 pub(super) fn limit_usage_json(watched: &RelayHandles) -> Vec<u8> {
+    let disk_reserve = watched.metrics.sum(|set| set.history_disk_reserve_bytes.value());
     array(watched.metrics.limit_usage().chain(watched.metrics.storage_usage()).map(|level| {
         let mut members = ObjectWriter::with_capacity(64);
         members.string("what", level.what);
         members.number("used", level.used);
         members.number("max", level.max);
+        if level.what == "disk-bytes" && disk_reserve > 0 {
+            members.number("reserved", disk_reserve);
+        }
         members.finish()
     }))
 }

@@ -33,6 +33,23 @@ const IO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The capture levels, from least to most sensitive.
 const LEVELS: [&str; 4] = ["none", "metadata", "redacted", "full"];
 
+/// What the relay has sent to all subscriber threads since it started. `/live` leaves it out of its rates.
+#[derive(Debug, Default)]
+pub(super) struct TailTraffic {
+    events: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl TailTraffic {
+    pub(super) fn events(&self) -> u64 {
+        self.events.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
 /// The state that the subscriber thread shares with the listener.
 #[derive(Debug, Default)]
 struct TailState {
@@ -42,6 +59,7 @@ struct TailState {
     waiting: AtomicUsize,
     /// The number of dropped events not yet reported to the client.
     dropped: AtomicU64,
+    traffic: Arc<TailTraffic>,
 }
 
 /// The listener's handle for one stream. Dropping it stops the thread.
@@ -53,7 +71,12 @@ pub(super) struct TailStream {
 
 impl TailStream {
     /// Starts the subscriber thread for `GET /tail?filter=&capture=&sample=`.
-    pub(super) fn start(watched: &RelayHandles, conn: ConnId, request: &Request<'_>) -> io::Result<Self> {
+    pub(super) fn start(
+        watched: &RelayHandles,
+        conn: ConnId,
+        request: &Request<'_>,
+        traffic: Arc<TailTraffic>,
+    ) -> io::Result<Self> {
         let parameter = |name| request.target.first(name).and_then(Result::ok);
         // The configured capture ceiling caps the requested level.
         let level = |word: &str| LEVELS.iter().position(|level| *level == word);
@@ -72,7 +95,7 @@ impl TailStream {
         // This keeps the subscription open when `AEP_TOKEN` changes.
         head.extend([OWN_PROCESS_HEADER, ": ", &Token::random_process_token().authorization(), "\r\n\r\n"]);
 
-        let state = Arc::<TailState>::default();
+        let state = Arc::new(TailState { traffic, ..TailState::default() });
         let send = watched.admin_message_sender();
         let address = watched.address.clone();
         let shared = Arc::clone(&state);
@@ -82,9 +105,13 @@ impl TailStream {
                 shared.waiting.fetch_add(messages.len(), Ordering::Relaxed);
                 send(AdminMail::Tail(conn, Some(messages)));
             };
+            let mut splitter = SseSplitter::default();
             // The client's stream ends the same way after an error as after a normal close.
             let _ended = connect_to_client_listener(&engine, &address)
-                .and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
+                .and_then(|stream| forward_events(stream, &head, sample, &shared, &mut splitter, forward));
+            if let Some(comment) = splitter.refusal_comment() {
+                forward(comment);
+            }
             send(AdminMail::Tail(conn, None));
         })?;
 
@@ -128,12 +155,12 @@ fn forward_events(
     head: &str,
     sample: u64,
     state: &TailState,
+    messages: &mut SseSplitter,
     forward: impl Fn(Vec<u8>),
 ) -> io::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(head.as_bytes())?;
 
-    let mut messages = SseSplitter::default();
     let mut buffer = vec![0; 64 << 10];
     let mut events = 0;
     while !state.is_closed.load(Ordering::Relaxed) {
@@ -146,7 +173,12 @@ fn forward_events(
             Err(error) => return Err(error),
         };
 
+        state.traffic.bytes.fetch_add(read as u64, Ordering::Relaxed);
+
         for message in messages.feed(buffer.get(..read).unwrap_or_default()) {
+            let is_delivery = message.as_ref().is_none_or(|text| memchr::memmem::find(text, b"\ndata:").is_some());
+            state.traffic.events.fetch_add(u64::from(is_delivery), Ordering::Relaxed);
+
             let Some(message) = message else {
                 state.dropped.fetch_add(1, Ordering::Relaxed);
                 continue;
@@ -168,16 +200,24 @@ fn forward_events(
     Ok(())
 }
 
-/// Splits an HTTP/1.0 response into SSE messages. Skips the headers, so an error response yields nothing.
+/// Splits an HTTP/1.0 response into SSE messages. Skips the headers, and keeps the body of an error response.
 #[derive(Debug, Default)]
 struct SseSplitter {
     partial: Vec<u8>,
     is_after_head: bool,
+    /// Whether the response's status is not 200.
+    is_refused: bool,
     /// Whether the current message exceeds [`WAITING_BYTES_MAX`] and is being discarded.
     is_large: bool,
 }
 
 impl SseSplitter {
+    /// Returns the SSE comment that reports an error response, with its body on one line.
+    fn refusal_comment(&self) -> Option<Vec<u8>> {
+        let body = String::from_utf8_lossy(&self.partial).replace(['\r', '\n'], " ");
+        self.is_refused.then(|| format!(": refused {}\n\n", body.trim()).into_bytes())
+    }
+
     /// Returns the messages that `bytes` complete, with `None` in place of each oversized one.
     fn feed(&mut self, mut bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
         let mut complete = Vec::new();
@@ -189,6 +229,7 @@ impl SseSplitter {
             if self.partial.ends_with(b"\n\n") || self.partial.ends_with(b"\n\r\n") {
                 let message = std::mem::take(&mut self.partial);
                 if !std::mem::replace(&mut self.is_after_head, true) {
+                    self.is_refused = message.split(|byte| *byte == b' ').nth(1) != Some(b"200".as_slice());
                     continue;
                 }
                 complete.push((!std::mem::take(&mut self.is_large)).then_some(message));

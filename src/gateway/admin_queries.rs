@@ -201,7 +201,10 @@ pub(super) fn run_admin_query<M>(
         QuerySubject::Connections { filter, from, limit, end } => {
             let (report, found) = list_connections(watched, out.out(), &filter, from, limit, end);
             if end {
-                found.into_iter().for_each(|conn| watched.close_gracefully(out, conn));
+                for conn in found {
+                    out.outbox().record_operator_disconnect(conn);
+                    watched.close_gracefully(out, conn);
+                }
             }
             report
         }
@@ -255,8 +258,12 @@ fn slow_consumer_json(record: &DisconnectRecord, outcome: SlowOutcome, core: Cor
     let mut members = ObjectWriter::with_capacity(384);
     members.string("id", &ConnName(core, record.conn).to_string());
     members.string("at", &format_rfc3339(unix_millis(record.at)));
-    members
-        .string("reason", if outcome == SlowOutcome::Disconnected { record.ending.word() } else { "dropped-events" });
+    let reason = match outcome {
+        SlowOutcome::Disconnected => record.ending.word(),
+        SlowOutcome::DisconnectedByOperator => "operator",
+        SlowOutcome::LostEvents | SlowOutcome::LostEventsAndLeft => "dropped-events",
+    };
+    members.string("reason", reason);
     members.string("kind", record.kind.word());
     members.optional("address", record.peer.map(|peer| peer.to_string()).as_deref());
     members.optional("agent", record.identity.agent.as_deref());

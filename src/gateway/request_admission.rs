@@ -13,7 +13,7 @@ use super::protocol_dispatch::MailOf;
 use super::{Gateway, Handler, HandlerOf, cross_origin, page, publisher_reserve, routes};
 use crate::auth::policy::ScopedToken;
 use crate::engine::service::{ConnId, HttpError, Outbox, Post, Response, Service, Verdict};
-use crate::ops::auth::presented_token;
+use crate::ops::auth::{OWN_PROCESS_HEADER, is_own_process, presented_token};
 use crate::ops::metrics::Endpoint;
 use crate::ops::origins::Origins;
 use crate::protocol::principal::Principal;
@@ -172,7 +172,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 .unzip();
         if token.is_none() {
             self.check_shared_token(head, target, auth).map_err(Verdict::Respond)?;
-            self.shared_token_users.record_request(conn, head, auth);
+            if head.method == "GET" && is_own_process(head.field(OWN_PROCESS_HEADER)) {
+                // The subscription behind `/tail` ends with its client's token, not with the shared token.
+                out.outbox().record_admin_tail(conn);
+            } else {
+                self.shared_token_users.record_request(conn, auth);
+            }
         }
         if self.guard.is_some() && principal.as_ref().map_or(auth != Auth::Open, |client| !client.is_anonymous()) {
             // A proxy uses one connection for clients with and without a token.

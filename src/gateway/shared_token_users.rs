@@ -5,10 +5,8 @@
 
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnectionKind, Outbox};
-use crate::ops::auth::{OWN_PROCESS_HEADER, is_own_process};
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::routes::Auth;
-use crate::wire::http1::RequestHead;
 
 use super::client_guard::{CHECK_INTERVAL, CHECKS_PER_ITERATION};
 
@@ -39,11 +37,8 @@ impl SharedTokenUsers {
     }
 
     /// Records a request that was admitted without a scoped token, if its route depends on the shared token.
-    ///
-    /// The subscription behind the admin listener's `/tail` is left out, because it ends with its client's token.
-    pub(super) fn record_request(&mut self, conn: ConnId, head: &RequestHead<'_>, auth: Auth) {
-        let is_tail = head.method == "GET" && is_own_process(head.field(OWN_PROCESS_HEADER));
-        if matches!(auth, Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden) && !is_tail {
+    pub(super) fn record_request(&mut self, conn: ConnId, auth: Auth) {
+        if matches!(auth, Auth::Token | Auth::TokenOrAnonymous | Auth::TokenOrForbidden) {
             self.admitted_with.insert(conn, self.current);
         }
     }

@@ -39,6 +39,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_history_read_errors_total", "an alert reports it"),
     ("aep_relay_history_pages_total", "it matters only when sizing the replay buffers"),
     ("aep_relay_history_bytes", "history is off by default, and its size has a limit"),
+    ("aep_relay_history_disk_reserve_bytes", "the alerts on free disk space fire before it is reached"),
     ("aep_relay_history_span_seconds", "it matters only when choosing AEP_HISTORY_BYTES"),
     ("aep_relay_sessions_erased_total", "each erasure is logged"),
     ("aep_relay_compressors", "it matters only when tuning AEP_COMPRESSORS"),

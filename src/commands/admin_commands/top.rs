@@ -204,7 +204,10 @@ fn notable_limit_row(row: Value<'_>) -> Option<[String; 4]> {
     let with_unit = |number| format_number_with_unit(&what, number);
 
     let share = match what.as_str() {
-        "disk-bytes" => format!("{percent:.0} %, {} free", with_unit(max - used)),
+        "disk-bytes" => {
+            let reserve = number("reserved").map(|bytes| format!(", {} must stay free", with_unit(bytes)));
+            format!("{percent:.0} %, {} free{}", with_unit(max - used), reserve.unwrap_or_default())
+        }
         what if what == "history-bytes" || percent > 50.0 => format!("{percent:.0} %"),
         _ => return None,
     };

@@ -29,6 +29,9 @@ use crate::wire::http1::RequestHead;
 use crate::wire::json;
 use crate::wire::url::Target;
 
+/// The name that the log and the admin API show as the principal of the subscription behind `/tail`.
+const ADMIN_TAIL_PRINCIPAL: &str = "admin:tail";
+
 /// The details of a core's connections.
 #[derive(Debug)]
 pub(in crate::engine) struct ConnectionLog {
@@ -64,6 +67,8 @@ pub(in crate::engine) struct ConnectionRecord {
     close: Box<str>,
     /// Whether a proxy has forwarded requests of several clients.
     is_shared: bool,
+    /// Whether this is the subscription behind the admin listener's `/tail`.
+    is_admin_tail: bool,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
 }
@@ -139,10 +144,11 @@ impl ConnectionLog {
     pub(super) fn client_report(&self, id: ConnId, socket: &Socket) -> ClientReport {
         let details = self.get(id);
         let peer = || details.map_or_else(|| socket.client_address(), |details| details.peer);
+        let tail_name = || details.filter(|details| details.is_admin_tail).map(|_| ADMIN_TAIL_PRINCIPAL.into());
 
         ClientReport {
             address: self.forwarded.get(id).or_else(|| Some(peer()?.ip().to_canonical())),
-            principal: self.principals.get(id).map(|usage| usage.name().into()),
+            principal: self.principals.get(id).map(|usage| usage.name().into()).or_else(tail_name),
             shares_connection: details.is_some_and(|details| details.is_shared),
             dropped: 0,
         }
@@ -198,6 +204,12 @@ impl ConnectionLog {
         // A publisher repeats its request line, which then costs no allocation.
         if details.request.split_once(' ') != Some((head.method, path)) {
             details.request = excerpt(&format!("{} {path}", head.method)).into();
+        }
+    }
+
+    pub(super) fn record_admin_tail(&mut self, id: ConnId) {
+        if let Some(details) = self.get_mut(id) {
+            details.is_admin_tail = true;
         }
     }
 

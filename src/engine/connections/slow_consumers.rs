@@ -2,7 +2,7 @@
 //!
 //! Invariant: a connection has at most one entry in the lists.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use tracing::info;
@@ -62,8 +62,10 @@ pub(in crate::engine) struct SlowConsumers {
     unlogged: Vec<(DisconnectRecord, SlowOutcome)>,
     /// The open connections that have lost events.
     open: BTreeMap<ConnId, Box<DisconnectRecord>>,
-    /// The connections that ended after losing events, without being disconnected. Oldest first.
-    left: VecDeque<DisconnectRecord>,
+    /// The members of `open` that the operator is closing.
+    closed_by_operator: BTreeSet<ConnId>,
+    /// The connections that ended after losing events, unless the relay itself disconnected them. Oldest first.
+    ended: VecDeque<(DisconnectRecord, SlowOutcome)>,
     /// The recent disconnects, oldest first.
     disconnects: VecDeque<DisconnectRecord>,
 }
@@ -89,7 +91,14 @@ impl SlowConsumers {
 
     pub(super) fn record_disconnect(&mut self, consumer: DisconnectRecord) {
         self.open.remove(&consumer.conn);
+        self.closed_by_operator.remove(&consumer.conn);
         self.unlogged.push((consumer, SlowOutcome::Disconnected));
+    }
+
+    pub(super) fn record_operator_disconnect(&mut self, id: ConnId) {
+        if self.open.contains_key(&id) {
+            self.closed_by_operator.insert(id);
+        }
     }
 
     pub(super) fn dropped_events(&self, id: ConnId) -> u64 {
@@ -126,9 +135,14 @@ impl SlowConsumers {
     /// Logs the total loss of a connection that leaves this core, if it has lost events.
     pub(in crate::engine) fn on_removed(&mut self, core: CoreId, id: ConnId) {
         let Some(consumer) = self.open.remove(&id) else { return };
-        consumer.log(core, "a consumer that lost events has left");
+        let (outcome, message) = if self.closed_by_operator.remove(&id) {
+            (SlowOutcome::DisconnectedByOperator, "the operator disconnected a consumer that lost events")
+        } else {
+            (SlowOutcome::LostEventsAndLeft, "a consumer that lost events has left")
+        };
+        consumer.log(core, message);
         if self.is_watched {
-            keep_recent(&mut self.left, *consumer);
+            keep_recent(&mut self.ended, (*consumer, outcome));
         }
     }
 
@@ -138,13 +152,13 @@ impl SlowConsumers {
     /// latest loss, and the queue's figures are those of its first. `dropped` counts events or phone updates.
     pub(super) fn list(&self) -> Vec<(&DisconnectRecord, SlowOutcome)> {
         let disconnects = self.disconnects.iter().rev().map(|record| (record, SlowOutcome::Disconnected));
-        let left = self.left.iter().map(|record| (record, SlowOutcome::LostEventsAndLeft));
+        let ended = self.ended.iter().map(|(record, outcome)| (record, *outcome));
         let open = self.open.values().map(|record| (&**record, SlowOutcome::LostEvents));
-        disconnects.chain(left).chain(open).collect()
+        disconnects.chain(ended).chain(open).collect()
     }
 }
 
-fn keep_recent(recent: &mut VecDeque<DisconnectRecord>, newest: DisconnectRecord) {
+fn keep_recent<T>(recent: &mut VecDeque<T>, newest: T) {
     if recent.len() == CLOSED_KEPT {
         recent.pop_front();
     }

@@ -102,8 +102,12 @@ pub trait Outbox {
     /// Sets the principal of the connection's current request, or of its stream or WebSocket. The engine names it in
     /// the log and the admin API, counts the bytes sent in `usage`, and applies `policy` until the next request.
     fn record_principal(&mut self, conn: ConnId, usage: &Arc<PrincipalUsage>, policy: ClientPolicy);
+    /// Marks a connection as the subscription behind the admin listener's `/tail`, for the log and the admin API.
+    fn record_admin_tail(&mut self, conn: ConnId);
     /// Counts events that a consumer has lost by reading too slowly. The engine logs its first loss.
     fn record_dropped_events(&mut self, conn: ConnId, count: u64);
+    /// Records that the operator is closing a connection, so that its end is not attributed to the client.
+    fn record_operator_disconnect(&mut self, conn: ConnId);
 
     /// Responds to a request for which the service returned [`Verdict::Later`], or whose body has been read.
     fn respond(&mut self, conn: ConnId, response: Response);

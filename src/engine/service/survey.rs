@@ -108,6 +108,8 @@ pub enum SlowOutcome {
     LostEvents,
     /// The consumer has lost events, and its connection has since ended for another reason.
     LostEventsAndLeft,
+    /// The consumer has lost events, and the operator has since disconnected it.
+    DisconnectedByOperator,
     /// The relay has disconnected the consumer.
     Disconnected,
 }

@@ -249,6 +249,8 @@ table! {
     history_bytes: Gauge,
     /// How far back every principal's stored history reaches. It stays below AEP_HISTORY_AGE if the size limit is hit.
     history_span_seconds: Gauge,
+    /// Free disk space that the stored history keeps for removing events. With less, it refuses new events.
+    history_disk_reserve_bytes: Gauge,
 
     /// Size of the data directory's file system, or 0 if no database is stored there.
     disk_size_bytes: Gauge,

@@ -269,11 +269,17 @@ impl<M> Outbox for SimOutbox<M> {
         }
     }
 
+    /// Does nothing, because the simulation has no admin listener.
+    fn record_admin_tail(&mut self, _: ConnId) {}
+
     fn record_dropped_events(&mut self, conn: ConnId, count: u64) {
         if let Some(socket) = self.sockets.get_mut(&conn) {
             socket.client.dropped += count;
         }
     }
+
+    /// Does nothing, because the simulation keeps no list of slow consumers.
+    fn record_operator_disconnect(&mut self, _: ConnId) {}
 
     fn respond(&mut self, conn: ConnId, response: Response) {
         (conn, response.status, &response.body).hash(&mut self.trace);

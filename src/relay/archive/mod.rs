@@ -336,6 +336,8 @@ impl ArchiveWorker {
         if let Ok((bytes, _)) = self.database.file_and_used_bytes() {
             self.metrics.history_bytes.set(bytes);
         }
+        let refused_bytes = self.bytes_without_space.unwrap_or(0);
+        self.metrics.history_disk_reserve_bytes.set(self.database.disk_reserve_bytes(refused_bytes));
         if let Some(shares) = self.database.take_principal_usage() {
             self.shared.principals().set_history_bytes(shares);
         }

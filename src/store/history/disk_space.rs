@@ -37,11 +37,15 @@ impl RetentionLimits {
 impl HistoryDatabase {
     /// Returns whether `bytes` of events can be written without using the space that removals need.
     pub(crate) fn has_disk_space(&self, bytes: u64) -> bool {
-        let Some(free) = self.directory.free_bytes() else { return true };
+        self.directory.free_bytes().is_none_or(|free| free >= self.disk_reserve_bytes(bytes))
+    }
+
+    /// Returns the free disk space below which a write of `bytes` of events is refused.
+    pub(crate) fn disk_reserve_bytes(&self, bytes: u64) -> u64 {
         let log = self.directory.file_bytes(LOG_FILE);
         let file = self.directory.file_bytes(HISTORY_FILE);
         let removal = self.limits.removal_bytes().min(file + log + bytes);
-        free >= log + 2 * bytes + removal + COMMIT_BYTES
+        log + 2 * bytes + removal + COMMIT_BYTES
     }
 
     /// Returns by how much the database file can grow before events are refused, if the disk's free space is known.

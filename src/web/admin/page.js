@@ -131,16 +131,24 @@ const words = (name) => name.replaceAll("-", " ").replace(/ bytes$|^max /, "");
 /** When `:hover` stops meaning that the pointer is there. After a touch, it stays on until the next one. */
 let hoverEnd = Infinity;
 document.onpointerdown = document.onpointermove = ({ pointerType }) => { hoverEnd = pointerType === "touch" ? Date.now() + 2000 : Infinity; };
+// The tooltip has the whole text of a cell that is cut short.
+$("panel").onpointerover = ({ target }) => {
+  if (target instanceof HTMLTableCellElement) target.title = target.scrollWidth > target.clientWidth ? target.textContent : "";
+};
 
 // Updates a table, reusing its rows. While the pointer is in a column of Disconnect buttons, no table adds, removes or
 // moves a row, because that could put another client's button under the pointer.
 // A `note` below the table says why it is incomplete.
 function fill(id, items, key, cells, note = "") {
   const body = $(id).tBodies[0], old = new Map([...body.rows].map((row) => [row.dataset.key, row]));
+  const isHeld = Date.now() < hoverEnd && !!document.querySelector(":is(#slow, #connections) td:last-child:hover");
+  setText($("held"), isHeld ? "The lists are paused while the pointer is over the Disconnect buttons." : "");
+
   const rows = items.map((item) => {
     const row = old.get(String(key(item))) ?? el("tr");
     row.dataset.key = key(item);
-    const now = cells(item, row);
+    // A connection's sessions wrap, so new text could change the row's height.
+    const now = isHeld && id === "connections" ? [] : cells(item, row);
     now.forEach((cell, at) => {
       const td = row.cells[at] ?? row.insertCell();
       if (cell instanceof Node) { if (!td.firstChild) td.append(cell); } else setText(td, asText(cell) ?? "");
@@ -148,7 +156,7 @@ function fill(id, items, key, cells, note = "") {
     return row;
   });
   for (const button of body.querySelectorAll("button")) button.disabled = !rows.includes(button.closest("tr"));
-  if (Date.now() < hoverEnd && document.querySelector(":is(#slow, #connections) td:last-child:hover")) return;
+  if (isHeld) return;
   const partial = $(id).closest("section").querySelector(".partial");
   if (partial) setText(partial, note);
   // Reinserting a row takes the keyboard focus from its button, so rows that are in place are left alone.
@@ -207,6 +215,9 @@ function area(canvas, series) {
   return at;
 }
 
+/** Returns the used part of a limit, including the disk's reserve. @param {{used: number, max: number, reserved?: number}} limit */
+const usedShare = ({ used, max, reserved = 0 }) => Math.min(1, (used + reserved) / max);
+
 function draw() {
   const now = seconds.at(-1);
   if (!now || document.hidden || shownLink.kind !== "live") return;
@@ -226,20 +237,21 @@ function draw() {
   });
   fill("budget", now.budget, (row) => row.what, (of, row) => {
     const say = of.what.endsWith("bytes") ? bytes : short, bar = row.querySelector("meter") ?? el("meter", { max: 1, high: 0.9 });
-    bar.value = of.used / of.max;
-    bar.title = bar.ariaLabel = `${Math.round((100 * of.used) / of.max)} % of ${words(of.what)}`;
-    const free = of.what === "disk-bytes" ? ` (${bytes(of.max - of.used)} free)` : "";
+    bar.value = usedShare(of);
+    bar.title = bar.ariaLabel = `${Math.round(100 * usedShare(of))} % of ${words(of.what)}`;
+    const reserve = of.reserved ? `; the history refuses events below ${bytes(of.reserved)} free` : "";
+    const free = of.what === "disk-bytes" ? ` (${bytes(of.max - of.used)} free${reserve})` : "";
     return [words(of.what) + free, say(of.used), say(of.max), bar];
   });
   latency();
   const isUnready = now.phase === "serving" && !now.ready;
   showState(`${isUnready ? "not ready" : now.phase} · up ${time((Date.now() - began) / 1000)}`);
-  const full = now.budget.filter((row) => row.used > 0.9 * row.max && !["buffer-bytes", "max-sessions", "history-bytes"].includes(row.what));
+  const full = now.budget.filter((row) => usedShare(row) > 0.9 && !["buffer-bytes", "max-sessions", "history-bytes"].includes(row.what));
   say([
     ...now.failing_stores.map(({ store, error }) => `The ${store} store refuses writes: ${error}.`),
     ...now.recent_failures.map((f) => `The ${f.store} store refused writes ${time(f.age_s)} ago: ${f.error}.`),
     ...now.hanging.map((core) => `Core ${core} is not responding.`),
-    ...full.map((row) => `Over 90 % of the ${row.what} limit is in use.`),
+    ...full.map((row) => `Over 90 % of the ${row.what} limit is in use${row.reserved ? " or reserved" : ""}.`),
     ...(now.phase === "draining" ? ["The relay is draining and will then exit."] : []),
     ...(isUnready ? ["The relay is not ready: /readyz returns 503."] : []),
     ...(listFailure && !signOn.waiting ? [`The lists below are out of date: ${listFailure}.`] : []),
@@ -308,7 +320,8 @@ const who = (c) => [c.client, c.principal, c.address, c.kind, c.agent];
 const principalLabel = (entry) => (entry.shared ? `${entry.principal} (shared limit)` : entry.principal);
 const received = (c) => bytes(c.bytes_in) + (c.shared ? " (several clients)" : "");
 const follows = (c) => c.matched_session ?? c.sessions?.join(", ") ?? c.filter;
-const outcome = (c) => (c.connected ? "connected" : c.reason === "dropped-events" ? "left" : "disconnected");
+const OUTCOMES = { "dropped-events": "left", operator: "disconnected by the operator" };
+const outcome = (c) => (c.connected ? "connected" : OUTCOMES[c.reason] ?? "disconnected");
 /** Whether the lists are being refreshed, and why the latest refresh failed, if it did. */
 let listing = false, listFailure = "";
 async function lists() {
@@ -374,6 +387,15 @@ function curl(query) {
   const origin = about.tls && !through ? `https://${host}` : `http://${host}`;
   return `curl -N${through}${guarded ? ' -H "Authorization: Bearer $AEP_TOKEN"' : ""} ${quoted(`${origin}/stream${query && `?${query}`}`)}`;
 }
+/** Returns the reason in the body of the relay's error response. @param {string} body */
+function refusalReason(body) {
+  try {
+    const { detail, error } = JSON.parse(body);
+    return detail ?? error ?? body;
+  } catch {
+    return body;
+  }
+}
 async function follow() {
   tail?.abort();
   const own = (tail = new AbortController());
@@ -387,6 +409,7 @@ async function follow() {
     const filter = compile($("filter").value), sample = $("sample").value || 1;
     const query = filter && `filter=${encodeURIComponent(filter)}`;
     await stream(`tail?sample=${sample}&${query}`, HEARTBEAT_MS + SILENCE_MS, (kind, data) => {
+      if (data.startsWith(": refused ")) throw new Error(refusalReason(data.slice(10)));
       if (data.startsWith(": dropped")) return line(el("p", { textContent: `${data.slice(10)} events were dropped because this page read too slowly.` }));
       if (!kind || !data.startsWith("{")) return;
       const event = parseEvent(data), { severity } = event;
@@ -395,7 +418,7 @@ async function follow() {
       row.ontoggle = () => row.lastChild.tagName === "PRE" || row.append(el("pre", { tabIndex: 0 }, `${curl(query)}\n\n${pretty(data)}`));
       line(row);
     }, own.signal);
-    $("told").textContent = "The stream ended. Check the filter, then press Follow.";
+    $("told").textContent = "The relay ended the stream. Press Follow to continue.";
   } catch (error) {
     if (own.signal.aborted) return;
     $("told").textContent = `Cannot follow events: ${error.message}`;
@@ -403,6 +426,7 @@ async function follow() {
   if (tail === own) { tail = null; $("follow").textContent = "Follow"; }
 }
 $("follow").onclick = () => { if (tail) { tail.abort(); tail = null; $("follow").textContent = "Follow"; } else follow(); };
+$("filter").onkeydown = $("sample").onkeydown = ({ key, isComposing }) => { if (key === "Enter" && !isComposing) follow(); };
 $("clear").onclick = () => $("tail").replaceChildren();
 
 // ── acting ──

@@ -1,7 +1,9 @@
 //! Tests the admin page in a browser.
 
+mod follow;
 #[cfg(feature = "client")]
 mod foreign_answers;
+mod lists;
 #[cfg(feature = "client")]
 mod stale_state;
 
@@ -103,9 +105,12 @@ fn disconnect_buttons_take_a_double_click_and_do_not_move_under_the_pointer() {
     assert_eq!(page.take_browser_errors(), Vec::<String>::new(), "a double click sends one request");
     let same_row = format!("document.elementFromPoint(...{point}).closest('tr') === clicked.closest('tr')");
     assert_eq!(page.evaluate_js(&same_row), true);
+    page.wait_for_text("#held", "The lists are paused");
+    assert_eq!(page.evaluate_js(&same_row), true, "the notice moves nothing");
 
     page.click_at(&serde_json::json!([1, 1]));
     page.wait_until_true("the row goes once the pointer has left", "!clicked.isConnected");
+    assert_eq!(page.evaluate_js("document.querySelector('#held').textContent"), "");
     assert_eq!(page.evaluate_js("document.querySelectorAll('#connections button').length"), 1);
     // A connection leaves the list at once, but counts until it has closed, up to a second later.
     wait_until("one stream remains", || relay.healthz_counter("subscribers") == 1);
@@ -185,6 +190,6 @@ fn the_page_names_a_slow_consumer_a_heavy_publisher_and_a_failing_store() {
     page.wait_until_true("it is past", "!document.querySelector('#alarm').textContent.includes('refuses')");
     page.wait_for_text("#busiest", "coderprobe");
     page.wait_for_text("#budget", "history");
-    page.wait_for_text("#budget", "iB free)");
+    page.wait_for_text("#budget", "iB free; the history refuses events below");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }

@@ -157,6 +157,10 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
+    fn record_admin_tail(&mut self, id: ConnId) {
+        self.resources.log.record_admin_tail(id);
+    }
+
     fn record_dropped_events(&mut self, id: ConnId, count: u64) {
         let resources = &mut self.resources;
         if !resources.slow_consumers.add_to_earlier_loss(id, count, resources.clock.time_of_day())
@@ -166,6 +170,10 @@ impl<M: Mail> Outbox for Context<M> {
             let consumer = DisconnectRecord::capture(id, conn, client, Ending::SlowConsumer, &resources.clock);
             resources.slow_consumers.record_first_loss(consumer, count);
         }
+    }
+
+    fn record_operator_disconnect(&mut self, id: ConnId) {
+        self.resources.slow_consumers.record_operator_disconnect(id);
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {
