@@ -422,13 +422,14 @@ pub fn continue_after_the_source_has_evicted(west: &TestCell, east: &TestCell) {
         command.args(arguments);
         command
     };
-    let mut tail = client(&east.relay, &["tail", "--from=all", "--count=10"]);
-    let mut tail = tail.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut notices = BufReader::new(tail.stderr.take().unwrap()).lines();
-    assert!(notices.next().unwrap().unwrap().contains("only the cell east"));
+    // Only the mover can read a copy before the key is assigned.
+    let mut tail = client(&east.relay, &["tail", "--prefix=acme/", "--from=all", "--count=10"]);
+    let mut tail = tail.env("AEP_TOKEN", MOVER).stdout(Stdio::piped()).spawn().unwrap();
+    let mut exported = BufReader::new(tail.stdout.take().unwrap());
 
     let copied = sessions.map(|(name, ..)| events_like(name, "01")).concat();
     assert_eq!(request_as_mover(east, "POST", "/events?copy=1", &copied.join("\n")).status, 202);
+    assert!(!exported.fill_buf().unwrap().is_empty(), "tail has subscribed");
     for _ in 0..2 {
         // The copied events could also be from before an erasure.
         let refused = run_move(west, east, &[]);
@@ -444,7 +445,9 @@ pub fn continue_after_the_source_has_evicted(west: &TestCell, east: &TestCell) {
     expect_moved(west, east, &["--remove-old-copy"]);
 
     let import = Relay::start(|options| _ = options.token("sesame"));
-    program::expect_success(client(&import, &["pub"]).stdin(tail.stdout.take().unwrap()));
+    let export = east.directory.join("export");
+    std::io::copy(&mut exported, &mut fs::File::create(&export).unwrap()).unwrap();
+    program::expect_success(client(&import, &["pub"]).stdin(fs::File::open(&export).unwrap()));
     assert!(tail.wait().unwrap().success());
     for (name, _, kept) in sessions {
         for relay in [&east.relay, &import] {
