@@ -43,10 +43,19 @@ pub(crate) fn describe_lost_end(time: Option<&str>) -> String {
 impl QuestionPage {
     /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy answers 404.
     pub(crate) fn fetch(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
+        Self::fetch_with_parameters(subscription, before, "")
+    }
+
+    /// Requests a page as [`Self::fetch`] does, and appends `parameters` to the query.
+    pub(crate) fn fetch_with_parameters(
+        subscription: &TailSubscription<'_>,
+        before: Option<&str>,
+        parameters: &str,
+    ) -> Result<Option<Self>, LinkError> {
         let before = before.map(|before| format!("&before={}", percent_encode(before))).unwrap_or_default();
         match subscription
             .link
-            .get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}", subscription.query_string()))
+            .get(&format!("/questions?{}&limit={PAGE_ITEMS_MAX}{before}{parameters}", subscription.query_string()))
         {
             Ok(text) => Ok(Self::parse(&text)),
             Err(LinkError::Refused(refusal)) if refusal.status == 404 => Ok(None),

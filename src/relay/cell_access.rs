@@ -112,6 +112,11 @@ fn named_keys(request: &Request<'_>) -> [Option<Box<str>>; 3] {
     [routed_key(request), session, prefix]
 }
 
+/// Returns whether a cell neither owns a key nor is its destination.
+fn has_left(cell: &Cell, key: &str) -> bool {
+    matches!(cell.access(key, None), KeyAccess::Elsewhere(_))
+}
+
 /// Checks a request's [`named_keys`] and its `old_copy`. A read must also pass [`check_http_read`] once it is parsed.
 pub(super) fn check_request(
     shared: &Shared,
@@ -125,17 +130,17 @@ pub(super) fn check_request(
     }
     let bad_request = |detail| Err(Refusal::new(HttpCode::BadRequest, detail).response(Vec::new()));
     let lists_erasable = endpoint == ActivityEndpoint::History && asks_for_erasable_names(request.target);
-    let takes_old_copy = lists_erasable || matches!(endpoint, ActivityEndpoint::Erase | ActivityEndpoint::Stream);
+    let takes_old_copy = lists_erasable
+        || matches!(endpoint, ActivityEndpoint::Erase | ActivityEndpoint::Stream | ActivityEndpoint::Questions);
     let old_copy = if takes_old_copy { request.target.first_query_value_lossy("old_copy") } else { None };
     let Some(cell) = &shared.cell else { return old_copy.map_or(Ok(()), |_| bad_request(NOT_AN_OLD_COPY)) };
 
     let [routed, session, prefix] = named_keys(request);
     let old_key = if endpoint == ActivityEndpoint::Erase { &session } else { &prefix };
-    let has_left = |key: &str| matches!(cell.access(key, None), KeyAccess::Elsewhere(_));
     let keys = match old_copy.as_deref() {
         _ if lists_erasable && prefix.is_none() => return bad_request(SPANS_CELLS),
         None => [routed, session, prefix],
-        Some("1") if old_key.as_deref().is_some_and(has_left) => [routed, None, None],
+        Some("1") if old_key.as_deref().is_some_and(|key| has_left(cell, key)) => [routed, None, None],
         Some(_) => return bad_request(NOT_AN_OLD_COPY),
     };
     keys.iter().flatten().try_for_each(|key| check_key(cell, key, principal)).map_err(|refusal| {
@@ -156,15 +161,22 @@ pub(super) fn check_http_read(
     principal: Option<&Principal>,
 ) -> Result<(), Response> {
     let Some(cell) = &shared.cell else { return Ok(()) };
+    let named = named_keys(request);
+    let [_, _, prefix] = &named;
+    // `check_request` has refused such a prefix unless the endpoint accepts `old_copy=1`.
+    if request.target.first_query_value_lossy("old_copy").is_some()
+        && prefix.as_deref().is_some_and(|key| has_left(cell, key))
+    {
+        return Ok(());
+    }
+
     let last_event = request.head.field("last-event-id").and_then(stream_params::parse_last_event_id);
     let from = match stream_start {
-        Some(_) if request.target.first_query_value_lossy("old_copy").is_some() => return Ok(()),
         // An `EventSource` chooses its `Last-Event-ID` itself, and never reconnects after a refusal.
         Some(SubscriptionStart::Positions(asked)) if asked.first() == last_event.as_ref() => &SubscriptionStart::Now,
         start => start.unwrap_or(&SubscriptionStart::Now),
     };
 
-    let named = named_keys(request);
     check_read(cell, named.iter().flatten().map(|key| &**key).collect(), filter, from, principal)
         .map_err(|refusal| refusal_response(&refusal, matches!(from, SubscriptionStart::Cursor(_))))
 }

@@ -1,5 +1,6 @@
 //! What `aep-relay move` checks before it copies a key, and before it removes the old copy.
 
+use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
@@ -183,6 +184,30 @@ fn only_an_event_above_max_body_stops_a_copy_to_a_cell_with_low_limits() {
 fn a_key_that_was_assigned_without_its_copy_merges_into_a_history() {
     let (west, east) = &start_cells(&[]);
     merge_after_a_skipped_copy(west, east);
+}
+
+#[test]
+fn the_old_copy_stays_while_only_it_has_a_question_whose_event_was_evicted() {
+    let (west, east) = (&TestCell::start("west", &SMALL), &TestCell::start("east", &[]));
+    west.relay.publish(&[question("acme/s", 0, "asked")]);
+    west.fill_until(|| event_count(west, "acme/s") == 0);
+    assign([west, east], TO_EAST);
+    assign([west, east], "east");
+    expect_refusal(run_move(west, east, &["--remove-old-copy"]), "such as asked of acme/s");
+
+    assert_eq!(west.relay.get("/questions?prefix=acme/&old_copy=1").json()["questions"][0]["event"]["id"], "asked");
+    assert_eq!(west.relay.get("/questions?old_copy=1").status, 400);
+    for target in ["/questions?prefix=acme/", "/history?prefix=acme/&old_copy=1"] {
+        assert_eq!(west.relay.get(target).status, 421, "{target}");
+    }
+
+    assign([west, east], TO_EAST);
+    let Output { status, stderr, .. } = run_move(west, east, &["--merge"]);
+    let notices = String::from_utf8(stderr).unwrap();
+    assert!(status.success() && notices.contains("erased in only one of the cells"), "{notices}");
+    assign([west, east], "east");
+    east.relay.publish(&[event("acme/s", 1).kind("attention.answered").string_field("subject", "asked").build()]);
+    assert_eq!(expect_moved(west, east, &["--remove-old-copy"]), "erased acme/s\n");
 }
 
 #[cfg(feature = "cluster")]

@@ -177,7 +177,8 @@ impl<'a> CellKey<'a> {
         let (mut questions, mut before) = (Vec::new(), None);
 
         loop {
-            let fetch = || QuestionPage::fetch(&subscription, before.as_deref());
+            let fetch =
+                || QuestionPage::fetch_with_parameters(&subscription, before.as_deref(), self.old_copy_parameter());
             let page = retry_while_throttled(DEFAULT_TIMEOUT, fetch).map_err(|error| self.describe(error))?;
             let page = page.ok_or(NO_ROUTE)?;
             if let Some(why) = page.incompleteness.filter(|_| must_be_complete) {

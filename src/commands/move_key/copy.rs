@@ -144,6 +144,26 @@ fn compare_open_questions(source: &CellKey<'_>, destination: &CellKey<'_>, is_me
     })
 }
 
+/// Checks that the owner has each question that is open in the old copy, which may have evicted the question's events.
+pub(super) fn check_owner_has_questions(old: &CellKey<'_>, owner: &mut CellKey<'_>, remedy: &str) -> MoveResult<()> {
+    let open = event_keys(&owner.read_open_questions(false)?);
+    let mut missing = event_keys(&old.read_open_questions(false)?);
+    missing.retain(|key| !open.contains(key));
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    // A question that has been answered since the move is among the owner's events.
+    let stored = owner.fold(|stored: &mut BTreeSet<EventKey>, event| {
+        let key = event_key(&event.attributes);
+        if missing.contains(&key) {
+            stored.insert(key);
+        }
+    })?;
+    let Some((session, id)) = missing.iter().find(|key| !stored.contains(*key)) else { return Ok(()) };
+    owner.report_loss(&format!("it lacks open questions of the old copy, such as {id} of {session}"), remedy)
+}
+
 fn event_keys(events: &[String]) -> BTreeSet<EventKey> {
     events.iter().map(|text| event_key(&EventAttributes::read(text))).collect()
 }

@@ -45,6 +45,7 @@ pub(super) fn run(command: &MoveCommand, config: &Config, out: &mut dyn Write) -
              PRINCIPAL` and run move with --merge"
         );
         destination.check_has_events_of(source, &remedy)?;
+        copy::check_owner_has_questions(source, destination, &remedy)?;
 
         if command.check {
             writeln!(out, "{to} has every event of the old copy of {key}")?;

@@ -14,10 +14,13 @@ use super::cell::CellKey;
 use super::summary::{EventHashes, EventKey, Losses, ReplayedEvent, Summaries, event_key};
 use crate::cli::MoveCommand;
 use crate::client::event_attributes::EventAttributes;
+use crate::client::print_notice;
 use crate::ops::cell_report::StorageCost;
 
 pub(super) const OUTDATED_COPY_REMEDY: &str = "if that copy is outdated, keep the key unmarked in the source's cell \
                                                and run move with --remove-old-copy and the two URLs exchanged";
+const MERGE_WARNING: &str = "warning: a merge brings back any session that was erased in only one of the cells; erase \
+                             such sessions again once the key is assigned";
 /// A copy reads the key three times and publishes it once.
 const PASSES_OF_COPY: u32 = 4;
 
@@ -118,7 +121,9 @@ pub(super) fn plan_copy(
     let new_sessions = source.sessions().filter(|name| !destination.has_session(name));
     let bytes = survey.bytes + new_sessions.map(|name| cost.of_session(name)).sum::<u64>();
 
-    if !command.merge {
+    if command.merge {
+        print_notice(MERGE_WARNING);
+    } else {
         check_earlier_copy(destination, &earlier_copy, &survey, &evicted)?;
     }
     // Other keys' clients have kept publishing during the reads.
