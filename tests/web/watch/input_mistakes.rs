@@ -65,8 +65,15 @@ fn enter_denies_a_permission_with_its_reason_and_says_why_it_sends_no_blank_text
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "asker", ANSWERS_ONLY);
     let mut page = open_on_phone(&relay, "token=sesame");
+    let offering = |ids: [&str; 2]| {
+        let options = ids.map(|id| json!({"id": id, "label": id}));
+        json!({"kind": "permission", "prompt": "Use Bash?", "options": options})
+    };
 
     for (session, data, answer) in [
+        // Enter never chooses an option that does more than refuse this request.
+        ("once", offering(["reject_always", "reject_once"]), json!({"option": "reject_once", "text": "not today"})),
+        ("always", offering(["allow", "deny-always"]), json!({"text": "not today"})),
         ("permission", permission_data("Use Bash?"), json!({"option": "deny", "text": "not today"})),
         ("input", json!({"kind": "input", "prompt": "Which branch?"}), json!({"text": "not today"})),
     ] {

@@ -44,6 +44,8 @@ const URGENT_MS = 15_000;
 /** The ids of the options that grant and refuse a request. */
 const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
 const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
+/** The ids of the options that refuse only this request, unlike `deny_always`. Enter may choose no other. */
+const REFUSES_ONCE = /^(deny|reject|decline|no)([-_]once)?$/i;
 
 const REASON_HINT = "Your text is sent only with Deny. Clear it to allow.";
 const BLANK_HINT = "Nothing was sent, because the text is blank.";
@@ -247,7 +249,7 @@ export class QuestionCard {
     const hasReply = !this.fields.length && data.kind !== "input" && options.length > 0 && !isConfirmation;
     if (hasReply) {
       // Text alone neither grants nor refuses a permission.
-      if (data.kind === "permission") this.denial = options.find(({ id }) => REFUSES.test(id));
+      if (data.kind === "permission") this.denial = options.find(({ id }) => REFUSES_ONCE.test(id));
       const hint = this.denial ? "To deny with a reason, type it and press Enter" : "Or type a reply and press Enter";
       const placeholder = this.denial ? "Deny because…" : "Or reply…";
       this.textBox = Object.assign(renderLineBox("reply", "send"), { ariaLabel: hint, title: hint, placeholder });
