@@ -3,7 +3,7 @@
 // token is also kept in `localStorage`, for the new tab that a link opens. Both pages use this file.
 import { admittedUser, tokenHeader } from "./answers.js";
 import { storageKey } from "./location.js";
-import { confirmUser, endSignIn, pageEnd } from "./user.js";
+import { CLAIMS_KEY, confirmUser, endSignIn, pageEnd } from "./user.js";
 
 const TOKEN_KEY = storageKey("token");
 /** `localStorage` has the time of the latest sign-out in any tab, and `sessionStorage` the latest that this tab knows. */
@@ -76,13 +76,13 @@ export function signOut() {
   signOutThisTab();
 }
 
-/** Removes the tab's token if the user has signed out while this tab was closed or showed another page. */
+/** Removes the tab's token and session names if the user has signed out while this tab was closed or showed another page. */
 function followMissedSignOut() {
   try {
     const latest = localStorage.getItem(SIGN_OUT_KEY);
     if (latest === null || latest === sessionStorage.getItem(SIGN_OUT_KEY)) return;
 
-    sessionStorage.removeItem(TOKEN_KEY);
+    for (const key of [TOKEN_KEY, CLAIMS_KEY]) sessionStorage.removeItem(key);
     sessionStorage.setItem(SIGN_OUT_KEY, latest);
   } catch {
     // The browser blocks storage, so no token is saved.

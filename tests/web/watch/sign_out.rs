@@ -324,6 +324,7 @@ fn a_tab_that_showed_another_page_during_a_sign_out_asks_for_a_token_once() {
     let site = Site::start();
     let mut page = site.open_as_ann(&site.url("/#token=token-of-ann"));
     page.evaluate_js("window.isEarlierDocument = true");
+    page.evaluate_js(&format!("sessionStorage['aep-relay claims /'] = JSON.stringify([['{SESSION}', 0]])"));
     page.navigate_to(&site.url("/healthz"));
     page.open_tab(&site.url("/#token=token-of-ann"));
     expect_anns_question(&mut page);
@@ -333,6 +334,7 @@ fn a_tab_that_showed_another_page_during_a_sign_out_asks_for_a_token_once() {
     go_back_to_cached_page(&mut page);
 
     page.wait_for_text("#login", "requires a token");
+    assert_eq!(page.evaluate_js(&format!("Object.values(sessionStorage).join().includes('{SESSION}')")), false);
     page.type_and_submit("token-of-bob");
     page.wait_for_text("#sessions .name", "bob-session");
     page.reload();
