@@ -3,6 +3,7 @@
 //! The environment variable `STATES_SEED` chooses other random sessions.
 
 use std::collections::BTreeMap;
+use std::fs;
 
 use serde_json::json;
 
@@ -321,4 +322,31 @@ fn a_working_agent_that_dies_is_disconnected_until_it_returns_and_one_without_a_
     agent.emit("tool.requested", "a");
     page.wait_for_text("#line-title", "working");
     wait_for_element_count(&mut page, "#commands button, #told:empty", 4);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_scoped_token_shows_an_agent_as_disconnected_only_if_its_roster_has_listed_it() {
+    let directory = scratch_directory("roster-token");
+    let (file, config) = (directory.join("token"), directory.join("relay.toml"));
+    fs::write(&file, "token-for-viewer").unwrap();
+    // The roster lists only the session that a filter names.
+    let read = "[{ filter = { session = 'listed' } }, { filter = { type = ['session.*', 'run.*', 'control.*'] } }]";
+    fs::write(&config, format!("[[auth.token]]\nname = 'viewer'\nfile = {file:?}\nread = {read}\n")).unwrap();
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
+
+    let [_unlisted, listed] = ["unlisted", "listed"].map(|name| {
+        let mut agent = Agent::connect(&relay, name);
+        agent.begin_session(name);
+        agent.emit("run.started", "a");
+        agent.reply_to("control.pause", "control.accepted");
+        agent.ws.sync_with_ping();
+        agent
+    });
+    let mut page = open_on_phone(&relay, "token=token-for-viewer");
+    page.resize(1280, 800);
+    page.wait_until_true("the page has seen the agent", r#"Object.values(sessionStorage).join().includes('"listed"')"#);
+
+    drop(listed);
+    wait_for_rows(&mut page, &States::from([("listed".to_owned(), "disconnected"), ("unlisted".to_owned(), "paused")]));
 }

@@ -6,6 +6,7 @@
 import { HOOK_AGENTS } from "../base/hooks.js";
 import { STALE_MS, comparePositions, relayNow, state } from "../base/state.js";
 import { CANCEL, PAUSE } from "../base/types.js";
+import { isUserNamed } from "../../shared/user.js";
 import { pastClaims } from "./claims.js";
 import { KEPT_MILESTONES } from "./evidence.js";
 /** @import { Position } from "../base/state.js" */
@@ -69,6 +70,9 @@ export const hasCurrentRoster = ({ roster, evidence }) => roster.askedAt > evide
 /** Returns whether a session's agent was connected, and no longer is. @param {Session} session */
 export function hasLeft(session) {
   const { name, roster, evidence } = session;
+  // The roster of a scoped token can omit a session whose events it may read, although the agent is connected.
+  if (isUserNamed() && !pastClaims.has(session) && !activityOf(evidence).isCancelling) return false;
+
   return evidence.isRead && hasCurrentRoster(session) && roster.extent === "complete" && roster.lacks(name) && isExpected(session);
 }
 
