@@ -149,6 +149,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/relay_check.rs",
             "commands/send_command.rs",
             "commands/tail/",
+            "server/cells/map_check.rs",
             "server/history.rs",
             "store/worker/mod.rs",
             "store/accounts/handle.rs",
