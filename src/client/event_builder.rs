@@ -40,7 +40,7 @@ pub(crate) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Val
         Ok(document) if document.root.kind == Kind::Object => Ok(document.root),
         Ok(_) => Err(format!("{flag} is not a JSON object; {hint}")),
         Err(error) => {
-            Err(format!("{flag} is not valid JSON: {}; {hint}", with_invisible_character(&error, json, Some(error.at))))
+            Err(format!("{flag} is not valid JSON: {}; {hint}", with_invisible_character(error, json, Some(error.at))))
         }
     }
 }

@@ -101,6 +101,7 @@ pub(crate) struct StorageCost {
     pub(crate) page_bytes: u64,
 }
 
+#[cfg(feature = "client")]
 impl StorageCost {
     /// Estimates the space for an event with `text_bytes` of JSON, including its part of a page's unused end.
     pub(crate) fn of_event(self, text_bytes: u64) -> u64 {

@@ -95,11 +95,11 @@ impl CellMap {
     /// Hashes all entries. Comments, spacing and the order of the lines do not matter, and every process gets the same
     /// value.
     pub(crate) fn fingerprint(&self) -> u64 {
-        let hash = |(key, Placement { owner, mark }): (&Box<str>, &Placement)| {
+        let hashes = self.0.iter().map(|(key, Placement { owner, mark })| {
             let (destination, mover) = mark.as_ref().map_or(("", ""), |mark| (&mark.destination, &mark.mover));
             SipHasher13::new().hash(format!("{key} {owner} {destination} {mover}").as_bytes())
-        };
-        self.0.iter().map(hash).fold(0, u64::wrapping_add)
+        });
+        hashes.fold(0, u64::wrapping_add)
     }
 }
 

@@ -20,6 +20,7 @@ use crate::engine::service::{
     Response, UnprocessedBytes, Verdict, Work,
 };
 use crate::limits::Limits;
+use crate::ops::cell_report::KeyReport;
 use crate::ops::cells::Cell;
 use crate::ops::metrics;
 use crate::wire::http1::response_value::json_response;
@@ -322,6 +323,10 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
 
     /// Ignores the map, because cells divide only the activity relay, which needs no lease.
     fn set_cell(&mut self, _cell: &Arc<Cell>) {}
+
+    fn report_key(&self, _key: &str, _principal: Option<&Principal>) -> Option<KeyReport> {
+        None
+    }
 
     fn on_reload(&mut self, limits: &Limits, control: bool) {
         match self {

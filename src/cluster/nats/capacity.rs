@@ -21,7 +21,7 @@ pub(super) fn stream_capacity(Info { config, state, .. }: &Info, record_bytes: u
         // The stream may have reached a limit on the number of messages instead.
         free_bytes: if is_full { Some(0) } else { free_bytes },
         is_full,
-        age_max_s: (!config.max_age.is_zero()).then(|| config.max_age.as_secs()),
+        age_max_s: (!config.max_age.is_zero()).then_some(config.max_age.as_secs()),
         oldest_age_s: u64::try_from(span).unwrap_or(0),
         cost: COST,
         ..StoreCapacity::default()
