@@ -166,8 +166,8 @@ fn start_above_the_limit_deletes_no_letter() {
     assert_eq!(post_unmatched(&server, "flood", "red", &tasks[8..9]), 0);
     assert_eq!(dead_letters(&server, "").len(), 8);
 
-    // Names of the same lengths make this letter as large as the one that it pushes out.
-    assert_eq!(post_unmatched(&server, "quiet", "tan", &tasks[9..]), 1);
+    // Its event's id can have more digits, so shorter names keep this letter from pushing out two.
+    assert_eq!(post_unmatched(&server, "q", "t", &tasks[9..]), 1);
     assert_eq!(dead_events(&server, "tenant_id=red"), tasks[1..8]);
 }
 
