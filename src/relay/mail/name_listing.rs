@@ -40,6 +40,7 @@ pub(crate) struct NameListing {
     /// The records that later pages must read, once no name is left for `end`.
     later_records: Option<RangeInclusive<u64>>,
     /// The sequence number up to which an earlier list has searched, or 0.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster searches a stream"))]
     searched_before: u64,
     /// For a search page, the sequence number up to which it has searched.
     searched_to: Option<u64>,

@@ -161,6 +161,7 @@ impl KeySearch {
 pub(crate) struct KeySearchRequest {
     pub(crate) search: KeySearch,
     /// Whether a relay of a cluster must first read all events that other relays have confirmed.
+    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only a cluster can lag"))]
     pub(crate) must_catch_up: bool,
     /// Gets the search back, or else the reason for which the store cannot be searched.
     pub(crate) reply: Sender<Result<KeySearch, String>>,
