@@ -20,7 +20,7 @@ import uuid
 from contextlib import suppress
 from datetime import datetime, timezone
 from http.client import HTTPException
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urlsplit
@@ -256,12 +256,19 @@ def stop(*_: object) -> None:
     inbox.put(None)
 
 
+def read_inbox() -> Event | str | None:
+    """Wait in short steps, because a signal does not always interrupt a wait."""
+    while True:
+        with suppress(Empty):
+            return inbox.get(timeout=0.5)
+
+
 def main() -> None:
     _ = urlsplit(URL).port  # Raises above 65535, where urlopen would use another port.
     signal.signal(signal.SIGTERM, stop)
     threading.Thread(target=stay_connected, daemon=True).start()
     finished = None
-    while (task := inbox.get()) is not None and not stopping.is_set():
+    while (task := read_inbox()) is not None and not stopping.is_set():
         if isinstance(task, str):
             sys.exit(task)
         # After a broken connection, the relay may resend the task that was running.

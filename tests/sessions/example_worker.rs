@@ -221,6 +221,23 @@ fn failures_are_printed_and_double_the_pause_until_a_task_succeeds() {
     assert_eq!(output.matches("\nOSError: the dependency is down\n").count(), 9, "{output}");
 }
 
+/// Linux delivers a signal to the thread whose id it was sent to. The main thread's wait is then not interrupted, as
+/// when the signal arrives just before that wait begins.
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs Python"]
+fn an_idle_worker_stops_on_a_sigterm_that_does_not_interrupt_its_main_thread() {
+    let mut fleet = Fleet::start(&[]);
+    fleet.add_worker();
+    let main = fleet.workers[0].id().to_string();
+    let threads = std::fs::read_dir(format!("/proc/{main}/task")).unwrap();
+    let other = threads.map(|thread| thread.unwrap().file_name()).find(|id| *id != *main).unwrap();
+
+    crate::support::program::send_signal(other.to_str().unwrap().parse().unwrap(), "TERM");
+    wait_until("the worker exits", || fleet.workers[0].try_wait().unwrap().is_some());
+    assert!(fleet.workers[0].wait().unwrap().success());
+}
+
 #[test]
 #[ignore = "needs Python"]
 fn a_pausing_worker_keeps_its_lease_takes_no_task_and_stops_on_sigterm() {
