@@ -68,6 +68,26 @@ fn a_token_that_may_only_publish_keeps_its_task_until_the_session_is_erased() {
 }
 
 #[test]
+fn a_task_that_was_stored_without_its_origin_is_not_repeated() {
+    for continuation in [&[][..], &[prompt_input("go on")]] {
+        let setup = HookFixture::new("claude-code");
+        setup.run_hooks_with_token(TOKEN, &[prompt_input(PROMPT)]);
+
+        // Releases up to 0.11.0 write the state like this.
+        let path = super::session_end::session_state_files(&setup, "json").remove(0);
+        let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        state["task"].as_object_mut().unwrap().remove("origin").unwrap();
+        std::fs::write(path, state.to_string()).unwrap();
+
+        setup.erase_from_another_machine();
+        setup.run_hooks_with_token(TOKEN, continuation);
+        setup.run_hooks_with_token(TOKEN, &[stop_input()]);
+        assert_eq!(setup.finished_tasks(), json!([continuation.first().map(|_| "go on")]));
+        assert!(!setup.relay_has_prompt());
+    }
+}
+
+#[test]
 fn a_task_stays_while_its_refused_prompt_waits_in_the_backlog() {
     let setup = fixture_with_scoped_token("claude-code", "publish = [{ session = 'other*' }]");
     for input in [prompt_input(PROMPT), stop_input()] {

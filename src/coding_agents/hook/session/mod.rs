@@ -111,11 +111,14 @@ impl SessionFiles {
         let mut file = private_files::lock(&self.path("json"))?;
         let mut saved = Vec::new();
         file.read_to_end(&mut saved)?;
-        let state = simd_json::from_slice(&mut saved.clone()).unwrap_or_else(|_| HookState {
+        let mut state = simd_json::from_slice(&mut saved.clone()).unwrap_or_else(|_| HookState {
             epoch: if is_new && saved.is_empty() { 0 } else { now_ms() / 1000 },
             source: Some(self.source.clone()),
             ..HookState::default()
         });
+        // Without its origin, nothing could show that the task's prompt has been erased.
+        state.task.take_if(|task| task.origin().is_none());
+
         Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed: false, own_masks: None })
     }
 
