@@ -36,6 +36,16 @@ impl HookFixture {
         }
     }
 
+    /// Stores a task as releases up to 0.11.0 do, and returns the path of the session's state.
+    fn store_task_without_origin(&self) -> std::path::PathBuf {
+        self.run_hooks_with_token(TOKEN, &[prompt_input(PROMPT)]);
+        let path = super::session_end::session_state_files(self, "json").remove(0);
+        let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        state["task"].as_object_mut().unwrap().remove("origin").unwrap();
+        std::fs::write(&path, state.to_string()).unwrap();
+        path
+    }
+
     /// Returns the task of each finished run.
     fn finished_tasks(&self) -> Value {
         let events = self.published_events();
@@ -71,20 +81,24 @@ fn a_token_that_may_only_publish_keeps_its_task_until_the_session_is_erased() {
 fn a_task_that_was_stored_without_its_origin_is_not_repeated() {
     for continuation in [&[][..], &[prompt_input("go on")]] {
         let setup = HookFixture::new("claude-code");
-        setup.run_hooks_with_token(TOKEN, &[prompt_input(PROMPT)]);
-
-        // Releases up to 0.11.0 write the state like this.
-        let path = super::session_end::session_state_files(&setup, "json").remove(0);
-        let mut state: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        state["task"].as_object_mut().unwrap().remove("origin").unwrap();
-        std::fs::write(path, state.to_string()).unwrap();
-
+        setup.store_task_without_origin();
         setup.erase_from_another_machine();
         setup.run_hooks_with_token(TOKEN, continuation);
         setup.run_hooks_with_token(TOKEN, &[stop_input()]);
         assert_eq!(setup.finished_tasks(), json!([continuation.first().map(|_| "go on")]));
         assert!(!setup.relay_has_prompt());
     }
+}
+
+#[test]
+fn a_local_erasure_removes_a_task_without_its_origin_from_the_disk() {
+    let setup = HookFixture::new("claude-code");
+    let path = setup.store_task_without_origin();
+    assert!(std::fs::read_to_string(&path).unwrap().contains("PRIVATE"));
+
+    let mut erase = setup.home.aep_relay_command(&["erase", "s", &format!("--url=http://{}", setup.relay.address())]);
+    expect_success(erase.env("AEP_TOKEN", TOKEN).output().unwrap());
+    assert!(!std::fs::read_to_string(path).unwrap().contains("PRIVATE"));
 }
 
 #[test]

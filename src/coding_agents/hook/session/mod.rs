@@ -117,9 +117,9 @@ impl SessionFiles {
             ..HookState::default()
         });
         // Without its origin, nothing could show that the task's prompt has been erased.
-        state.task.take_if(|task| task.origin().is_none());
+        let is_changed = state.task.take_if(|task| task.origin().is_none()).is_some();
 
-        Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed: false, own_masks: None })
+        Ok(LockedSession { files: self, file, saved, state, events: Vec::new(), is_changed, own_masks: None })
     }
 
     /// Takes the listener's lock, or returns `None` if a listener is running.
