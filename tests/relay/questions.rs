@@ -218,7 +218,8 @@ fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
     let now = SystemTime::now();
     let time = |at: SystemTime| humantime::format_rfc3339_millis(at).to_string();
     let gauges = || (relay.metric_sum("open_questions", ""), relay.metric_sum("oldest_question_seconds", "") / 3600);
-    let expiry = json!({"expires_at": time(now + Duration::from_secs(1))}).to_string();
+    let expires_at = now + Duration::from_secs(1);
+    let expiry = json!({"expires_at": time(expires_at)}).to_string();
     let hours_ago = |hours: u64| time(now - Duration::from_secs(hours * 3600));
     publish_one_by_one(
         &relay,
@@ -227,7 +228,8 @@ fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
             question_event("b").string_field("time", &hours_ago(2)),
         ],
     );
-    wait_until("only the question without an expiry counts", || gauges() == (1, 2));
+    // Each core updates its own gauges, so they can have these values before they include the first question.
+    wait_until("only the question without an expiry counts", || SystemTime::now() > expires_at && gauges() == (1, 2));
     assert_eq!(question_ids(&relay, &[]), ["b"]);
     publish_one_by_one(&relay, &[question_outcome_event("attention.answered", "b")]);
     wait_until("no question counts", || gauges() == (0, 0));
