@@ -59,19 +59,6 @@ fn is_now_with_offset(stamp: &str, offset: i64) -> bool {
     error < TOLERANCE
 }
 
-/// Sends the headers of a POST, and waits for `100 Continue`.
-#[track_caller]
-fn begin_upload(relay: &Relay, length: usize) -> Http {
-    let mut http = Http::connect(relay);
-    http.send(format!(
-        "POST /events HTTP/1.1\r\nHost: r\r\nAuthorization: Bearer {}\r\nContent-Type: application/json\r\n\
-         Content-Length: {length}\r\nExpect: 100-continue\r\n\r\n",
-        relay.token().unwrap()
-    ));
-    assert_eq!(http.read_response_head().status, 100);
-    http
-}
-
 #[test]
 #[ignore = "needs other programs"]
 fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
@@ -99,7 +86,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     let mut head = Http::connect(&relay);
     head.send("GET /healthz HTTP/1.1\r\n");
     let last = event("s", 100).build();
-    let mut body = begin_upload(&relay, last.len());
+    let mut body = Http::begin_upload(&relay, last.len());
     body.send(&last[..10]);
     let mut unready = Ws::connect(&relay);
 
@@ -180,7 +167,7 @@ fn timeouts_still_fire_after_a_clock_jump() {
     for offset in STEPS {
         let mut idle = Http::connect(&relay);
         idle.expect_still_serves_requests();
-        let mut body = begin_upload(&relay, 100);
+        let mut body = Http::begin_upload(&relay, 100);
         let mut unready = Ws::connect(&relay);
         let mut head = Http::connect(&relay);
         head.send("GET /healthz HTTP/1.1\r\n");

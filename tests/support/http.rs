@@ -50,6 +50,19 @@ impl Http {
         (http, response)
     }
 
+    /// Connects, sends the headers of a POST of events, and waits for `100 Continue`.
+    #[track_caller]
+    pub fn begin_upload(relay: &Relay, length: usize) -> Self {
+        let authorization = relay.token().map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
+        let mut http = Self::connect(relay);
+        http.send(format!(
+            "POST /events HTTP/1.1\r\nHost: r\r\n{authorization}Content-Type: application/json\r\n\
+             Content-Length: {length}\r\nExpect: 100-continue\r\n\r\n"
+        ));
+        assert_eq!(http.read_response_head().status, 100);
+        http
+    }
+
     /// Reads a response, including its body.
     #[track_caller]
     pub fn read_response(&mut self) -> Response {

@@ -12,7 +12,7 @@ fn prompt_input() -> Value {
 }
 
 impl HookFixture {
-    fn erase_command(&self, host: &str, selection: &str) -> Command {
+    pub(super) fn erase_command(&self, host: &str, selection: &str) -> Command {
         let mut erase =
             self.home.aep_relay_command(&["erase", selection, &format!("--url=http://{host}:{}", self.port)]);
         erase.env("AEP_TOKEN", TOKEN);

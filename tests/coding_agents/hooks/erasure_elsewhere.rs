@@ -96,8 +96,7 @@ fn a_local_erasure_removes_a_task_without_its_origin_from_the_disk() {
     let path = setup.store_task_without_origin();
     assert!(std::fs::read_to_string(&path).unwrap().contains("PRIVATE"));
 
-    let mut erase = setup.home.aep_relay_command(&["erase", "s", &format!("--url=http://{}", setup.relay.address())]);
-    expect_success(erase.env("AEP_TOKEN", TOKEN).output().unwrap());
+    expect_success(setup.erase_command("127.0.0.1", "s").output().unwrap());
     assert!(!std::fs::read_to_string(path).unwrap().contains("PRIVATE"));
 }
 

@@ -243,12 +243,9 @@ fn a_full_relay_tells_a_cursor_stream_to_retry_with_status_200() {
 
 #[test]
 fn a_draining_relay_tells_a_cursor_stream_to_retry_with_status_200() {
-    let relay = start_relay(&[("AEP_DRAIN_TIME", "600"), ("AEP_CORES", "1")]);
+    let relay = start_relay(&[("AEP_DRAIN_TIME", "600")]);
     // A drain closes an idle connection after 100 ms, so the request has begun, and an upload keeps the drain waiting.
-    let mut upload = Http::connect(&relay);
-    upload.send("POST /events HTTP/1.1\r\nHost: relay.internal\r\nContent-Type: application/json\r\n");
-    upload.send("Content-Length: 2\r\nExpect: 100-continue\r\n\r\n");
-    assert_eq!(upload.read_response_head().status, 100);
+    let _upload = Http::begin_upload(&relay, 2);
 
     let request = request_bytes("GET", "/stream?cursor=now", &[], b"");
     let mut late = Http::connect(&relay);
