@@ -6,7 +6,6 @@ mod admin_reads;
 mod anonymous;
 mod anonymous_memory;
 mod backpressure_policy;
-mod cells;
 mod claim_placeholders;
 mod claim_rules;
 #[cfg(feature = "client")]
@@ -22,10 +21,6 @@ mod issuer_keys;
 mod limits;
 mod metadata_grants;
 mod mock_issuer;
-#[cfg(feature = "client")]
-mod moved_key;
-#[cfg(feature = "client")]
-mod moving;
 mod named_clients;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]

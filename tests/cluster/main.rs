@@ -22,7 +22,7 @@ mod lost_records;
 mod model;
 #[cfg(feature = "client")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
-#[path = "../auth/moved_key.rs"]
+#[path = "../cells/moved_key.rs"]
 mod moved_key;
 #[cfg(feature = "client")]
 mod moving;

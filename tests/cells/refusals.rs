@@ -231,7 +231,6 @@ fn own_keys_the_mover_and_requests_without_a_key_are_accepted() {
 }
 
 #[test]
-#[cfg(feature = "client")]
 fn check_passes_in_a_cell_that_is_not_the_default() {
     let west = West::start(MAP);
     let url = format!("http://{}", west.auth.relay.address());
