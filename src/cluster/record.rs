@@ -15,6 +15,17 @@
 //! on the subject, each by its NATS sequence number, instance id and serial number. A link to a record that a relay has
 //! not read shows that NATS has lost data. A relay remembers links for at least the 25,000 most recently active
 //! subjects.
+//!
+//! The relays use these NATS subjects, each after `aep.<name>.`:
+//! - `log.s.<hash>`: one session's events, claims and commands. The hash is the first 16 bytes of the name's SHA-256, in
+//!   base64url.
+//! - `log.a`: events without a session.
+//! - `log.c`: heartbeats and membership.
+//! - `log.e`: erasures, with the session to forget and then the sequence numbers to purge (`erasure/log.rs`).
+//! - `relay.index=<format>`: a starting relay's request for a copy of the index (`index_copy/mod.rs`).
+//! - `relay.<id>`: a starting relay's check that its id is unused.
+//!
+//! NATS stores only the messages under `log`.
 
 use std::io::Write;
 use std::ops::Not;

@@ -5,6 +5,19 @@
 //! - A copy erases nothing in either cell. A mistake in the map can name any cell as the destination, so the command
 //!   reports what it did not expect to find there, and leaves it.
 //! - `--accept-loss` accepts only a loss of this key's events or questions. It never makes a key fit.
+//!
+//! The command plans the copy from a replay of each cell and the destination's report of its store
+//! (`ops/cell_report.rs`). It is an ordinary client, apart from these extensions:
+//! - `GET /history?erasable=1&copy=1` adds `sessions`, with the `evicted`, `last` and `lost` of the names that need no
+//!   further read. `lost` is the position below which a resume misses an event. For the other names,
+//!   `/history?session=…&copy=1` adds `lost`. The token must be allowed to read the whole prefix at `full`.
+//! - `POST /events?copy=1` stores commands without sending them to an agent. Only the mover may use it, at the
+//!   destination.
+//! - An event of type `x.aep-relay.session.evicted` records that its session has lost the events up to its position.
+//!   With the `subject` `unsequenced`, the loss includes the events without `seq` after it. No consumer receives the
+//!   event, and only such a POST may publish it.
+//!
+//! If the event that asked an open question has expired, the command stores it again at the destination.
 
 mod batches;
 mod capacity;

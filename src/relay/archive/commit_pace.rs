@@ -5,6 +5,9 @@
 //! requests do not wake it. After sending any other, an owner wakes the thread through a second channel.
 //!
 //! This module reads the clock itself, because whole milliseconds are too coarse. The simulation never pauses.
+//!
+//! A WebSocket's `debug` events may wait, and so may its events under the write delay. A reply that confirms events ends
+//! the wait, except for a pong whose events another client's pong has already covered (`websocket/clients.rs`).
 
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};

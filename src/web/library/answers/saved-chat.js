@@ -2,6 +2,11 @@
 // Keeps one conversation's record and the relay's copy in step, for the duration of one request.
 //
 // The record is loaded once, and again only when a save shows that another server has written a newer version.
+//
+// A turn reads only the newest events, and reads all of them if those do not fit the checkpoint. If the relay's copy then
+// differs, the server publishes the whole record again. If the relay has lost a turn that may still be running, the server
+// first waits up to 10 seconds for that turn's next live event. No turn begins while another holds the lease of
+// offline-saver.js.
 import { pause } from "../client/timing.js";
 import { PAGE_EVENTS, lacksShown } from "./chat-snapshot.js";
 import {
