@@ -1,6 +1,6 @@
 //! What does it cost to retain an event? Measures admission into a full session, where each event evicts another, both
 //! in and out of order. Also measures taking segments from the pool and returning them. Replays are measured on a running
-//! relay, by `perf/compare resume` and `perf/compare replay`.
+//! relay, by `perf/compare buffer-costs`.
 
 use std::hint::black_box;
 

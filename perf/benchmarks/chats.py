@@ -23,20 +23,27 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.conversations import CI_NODE, WITH_TOKEN, stored_relay
 from harness.browser import TIMEOUT, Browser, chromium
 from harness.figures import summary
-from harness.servers import Server
+from harness.servers import ENVIRONMENT, Server, relay_server
 
 SCRIPT = Path(__file__).with_suffix(".mjs")
 LIBRARY = Path(__file__).resolve().parents[2] / "src/web/library"
+# Debian's Node.js may be too old, so the one that CI installs comes first.
+CI_NODE = Path(__file__).resolve().parents[2] / "target/ci/node22/bin/node"
+WITH_TOKEN = ENVIRONMENT | {"AEP_TOKEN": "the-token-of-the-chats-benchmark"}
 HEADINGS = ["Feature", "N", "CPU ms at N", "At 10 N", "Ratio", "Relay's CPU ms at 10 N", "kB read at 10 N"]
 WATCHED_TURNS = 200
 WATCH_STEPS = ["opening N turns", "a turn", "showing all earlier messages", "a turn with N turns shown"]
+
+
+def stored_relay(binary: Path, directory: str) -> AbstractContextManager[Server]:
+    return relay_server(binary, "--cores=1", "--history", f"--data-dir={directory}", env=WITH_TOKEN)
 
 
 def run_script(node: Path, *arguments: object) -> str:

@@ -7,7 +7,7 @@ another. The latency ends when the kernel receives the event for one of the view
 
 With several binaries, the ratio is to the first one's CPU time in the same round.
 
-    perf/compare commits BINARY_OF_0.9.0 target/release/aep-relay
+    perf/compare commits OLDER_RELAY target/release/aep-relay
 """
 
 import argparse

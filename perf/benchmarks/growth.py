@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks.growth_rows import dead_letters, full_stores, many_users, subscriptions, tokens, workers
+from benchmarks.growth_rows import backlog, dead_letters, full_stores, many_users, streams, subscriptions, tokens, workers
 from benchmarks.growth_rows.trial import Trial, WorkNotDone
 from harness.figures import summary
 
@@ -61,6 +61,11 @@ def roster_row(grant: dict[str, str], kind: str) -> Row:
     return Row(run, 2000, "roster", f"claims of other users, for a token that names {kind}")
 
 
+def grant_row(granted: str, kind: str) -> Row:
+    run = partial(streams.publish_beside_grants, granted=granted)
+    return Row(run, 1000, "event", f"consumers, each with a token that names {kind}")
+
+
 ROWS = {
     "busy": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10", is_on_disk=True),
     "busy-tmpfs": Row(workers.post_to_busy_fleet, 50, "task", "busy workers, a queue for every 10, without a disk"),
@@ -68,10 +73,14 @@ ROWS = {
     "progress": Row(workers.report_progress, 30, "report", "workers that report progress"),
     "freeze": Row(workers.freeze_fleet, 100, "worker", "workers that freeze at once"),
     "fleet": Row(workers.complete_tasks, 100, "task", "workers that take tasks, report progress and post results"),
+    "backlog": Row(backlog.fill_and_drain, 10_000, "task", "tasks that wait for an absent worker"),
     "tenants": Row(subscriptions.publish_beside_tenants, 500, "event", "subscriptions of other tenants"),
     "targets": Row(subscriptions.publish_beside_targets, 500, "event", "subscriptions to other targets of one topic"),
     "replay": Row(subscriptions.replay, 400, "subscription", "subscriptions that replay on one WebSocket"),
     "unsubscribe": Row(subscriptions.unsubscribe, 400, "subscription", "subscriptions that end on one WebSocket"),
+    "resume": Row(streams.resume_from_cursor, 500, "resume", "buffered sessions, for a cursor that missed ten events"),
+    "grant-session": grant_row("chat", "a session"),
+    "grant-prefix": grant_row("*", "a prefix"),
     "dead-letters": Row(dead_letters.post_to_full_store, 2000, "task", "tenants that fill the dead letters"),
     "roster-session": roster_row({"session": "me/0"}, "a session"),
     "roster-prefix": roster_row({"session": "me/*"}, "a prefix"),

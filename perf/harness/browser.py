@@ -4,7 +4,6 @@ import json
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -36,18 +35,6 @@ class Browser:
             if "id" in (message := json.loads(text)):
                 return dict(message.get("result", {}))
         sys.exit("Chromium has exited")
-
-    def load(self, url: str, selector: str) -> None:
-        """Open a page in a new tab, wait until it has an element that matches `selector`, and close the tab."""
-        target = self.call("Target.createTarget", url=url)["targetId"]
-        session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        expression = f"!!document.querySelector({json.dumps(selector)})"
-        deadline = time.monotonic() + TIMEOUT
-        while not self.call("Runtime.evaluate", session, expression=expression).get("result", {}).get("value"):
-            if time.monotonic() > deadline:
-                sys.exit(f"{url} did not load within {TIMEOUT} s")
-            time.sleep(0.1)
-        self.call("Target.closeTarget", targetId=target)
 
 
 @contextmanager

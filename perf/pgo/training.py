@@ -1,10 +1,9 @@
-"""The training load of a profile-guided build. To try it with any build: perf/compare pgo-training DIRECTORY
+"""The training load of a profile-guided build.
 
 The compiler optimises code for size if the training never runs it, so add new hot paths here. Clusters, PostgreSQL,
 JWTs, recorded traces and stalled consumers are not trained. Use them to check for overfitting.
 """
 
-import argparse
 import secrets
 import subprocess
 import sys
@@ -88,11 +87,3 @@ def train(binaries: Path, profiles: Path) -> None:
                     run_load(binaries / "aep-load", load, server.url, shared | client)
                 # A killed process writes no profile.
                 server.shut_down()
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("directory", type=Path, help="the directory that contains aep-relay and aep-load")
-    binaries = parser.parse_args().directory.resolve()
-    with tempfile.TemporaryDirectory() as profiles:
-        train(binaries, Path(profiles))

@@ -327,7 +327,7 @@ fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
     assert_eq!(retry_at(&deliveries, 1), Some(Deadline(280)), "the retry was sent after the third delivery");
 }
 
-/// A pending delivery may take 200 bytes, including a UUID as its id. `perf/compare backlog` measures the total.
+/// A pending delivery may take 200 bytes, including a UUID as its id.
 #[test]
 fn pending_entry_stays_within_its_size_limit() {
     assert_eq!(size_of::<Pending>(), 80);

@@ -40,7 +40,7 @@
 //!    server's CPU.
 //! 8. **Write delay** (`write_delay.rs`), which is off by default. A consumer that was written recently joins its list
 //!    only after `AEP_WRITE_DELAY`. This saves the operator CPU time, at the cost of latency. Benchmark:
-//!    `perf/compare compression --only delay`.
+//!    `headroom-delay` beside `headroom-10000`.
 //!
 //! Rules 4 and 6 raise an HTTP publisher's rate at the cost of the crowd's latency. Rules 5 and 7 limit that cost, and
 //! give back some of the rate.
