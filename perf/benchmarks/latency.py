@@ -15,6 +15,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.idle_machine import busy_cpus
 from harness.servers import ENVIRONMENT
 
 PERF = Path(__file__).resolve().parents[1]
@@ -46,7 +47,7 @@ WORKLOADS = [
              (25, 50, 100, 200, 400, 800, 1600, 3200)),
     Workload("Fleet: 5,000 sessions with one consumer each",
              "--consumers 5000 --sessions 5000 --filter one --publishers 200",
-             (250, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000)),
+             (250, 1000, 4000, 16_000, 32_000, 64_000)),
 ]
 
 
@@ -125,7 +126,7 @@ def main() -> None:
         if needed := COMPARE["missing"](server):
             sys.exit(f"{server} needs {needed}")
     COMPARE["build"](options, "--bins")
-    machine = COMPARE["machine_now"](options, SERVERS)
+    machine = COMPARE["machine_now"](options, SERVERS) | {"busy CPUs before": f"{busy_cpus():.2f}"}
     document = {"arguments": sys.argv[1:], "machine": machine, "curves": [curve(one, options) for one in WORKLOADS]}
     options.output.mkdir(parents=True, exist_ok=True)
     results, chart = options.output / "latency.json", options.output / "latency.svg"
