@@ -2,8 +2,6 @@
 
 Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
 processes, and the medians are printed as Markdown. The defaults take about five minutes.
-
-With --split, compare one cluster of four relays with two clusters of two and four clusters of one instead.
 """
 
 import argparse
@@ -13,12 +11,11 @@ import signal
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.figures import Figures, medians, summary
+from harness.figures import Figures, medians
 from harness.servers import ENVIRONMENT, Server, nats_server, nats_servers, relay_server, running
 
 EVENT_BYTES = 300
@@ -28,8 +25,6 @@ PUBLISH_MIB = 32
 RECEIVE_MIB = 8
 SIZING_RELAYS = (1, 3, 10)
 SIZING_PUBLISHERS = 256
-SPLIT_RELAYS = 4
-SPLIT_GROUPS = (1, 2, 4)
 
 
 @dataclass
@@ -100,20 +95,6 @@ class Bench:
             costs = {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
             return costs | {f"events_{relays}": events / self.seconds}
 
-    def split_costs(self, groups: int, rate: int | None) -> Figures:
-        """Spread a load over four relays in `groups` clusters. Return the CPU µs per event of the whole load."""
-        with nats_server() as nats, ExitStack() as stack:
-            names = [f"--cluster-name=group{index % groups}" for index in range(SPLIT_RELAYS)]
-            relays = [stack.enter_context(self.relay(nats, name)) for name in names]
-            options = [f"--publishers={PUBLISHERS // groups}", *([f"--rate={rate // groups}"] if rate else [])]
-            before = [server.cpu_seconds() for server in (nats, *relays)]
-            with ThreadPoolExecutor(groups) as pool:
-                loads = [pool.submit(self.load, "ingest", relays[group::groups], *options) for group in range(groups)]
-            events = sum(load.result()["published"] for load in loads)
-            after = [server.cpu_seconds() for server in (nats, *relays)]
-        nats_cost, *relay_costs = (1e6 * (end - start) / events for start, end in zip(before, after, strict=True))
-        return {"busiest": max(relay_costs), "nats": nats_cost, "rate": events / self.seconds}
-
     def stall(self) -> float:
         """Return by how many MiB the relay grows while NATS is stopped and WebSocket publishers keep sending."""
         limits = [f"--cluster-publish-bytes={PUBLISH_MIB}MiB", f"--receive-bytes={RECEIVE_MIB}MiB", "--max-body=1MiB"]
@@ -161,23 +142,6 @@ def print_sizing(bench: Bench, rounds: int) -> None:
         print(f"| {name} | {' | '.join(cells)} |")
 
 
-def print_split(bench: Bench, rounds: int, rate: int | None) -> None:
-    """Measure each layout once per round, in rotating order. Calculate the ratios within each round."""
-    results: dict[int, list[Figures]] = {groups: [] for groups in SPLIT_GROUPS}
-    for number in range(rounds):
-        first = number % len(SPLIT_GROUPS)
-        for groups in SPLIT_GROUPS[first:] + SPLIT_GROUPS[:first]:
-            results[groups].append(bench.split_costs(groups, rate))
-    print("| Clusters × relays | Events/s | Busiest relay, µs per event | Ratio | NATS, µs per event | Ratio |")
-    print("|---|---:|---:|---:|---:|---:|")
-    for groups, runs in results.items():
-        cells = [f"{groups} × {SPLIT_RELAYS // groups}", summary([run["rate"] for run in runs], 0)]
-        for name in ("busiest", "nats"):
-            ratios = [run[name] / whole[name] for run, whole in zip(runs, results[1], strict=True)]
-            cells += [summary([run[name] for run in runs], 1), summary(ratios, 2)]
-        print(f"| {' | '.join(cells)} |")
-
-
 def measure_round(bench: Bench) -> Figures:
     figures = bench.fanout(1) | bench.fanout(BATCH)
     for servers in (1, 3):
@@ -191,14 +155,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3, help="length of each measurement")
     parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
     parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
-    parser.add_argument("--split", action="store_true", help="compare one cluster with one for each group of teams")
     parser.add_argument("--sizing", action="store_true", help="measure only the sizing table")
-    parser.add_argument("--rate", type=int, help="with --split, the events per second in total (default: unlimited)")
     arguments = parser.parse_args()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
-    if arguments.split:
-        print_split(bench, arguments.rounds, arguments.rate)
-        return
     if not arguments.sizing:
         figures = medians(arguments.rounds, lambda: measure_round(bench))
         print_targets(figures, bench.consumers, bench.stall())
