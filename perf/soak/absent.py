@@ -7,8 +7,7 @@ import ssl
 import struct
 from contextlib import ExitStack
 
-from benchmarks.grants import read_until
-from soak.client import TIMEOUT, TLS_NAME, Client, Json, expect, hello, request_head, target
+from soak.client import TIMEOUT, TLS_NAME, Client, Json, SoakFailure, expect, hello, request_head, target
 from soak.load import Load, event
 from websockets.frames import Frame, Opcode
 from websockets.utils import generate_key
@@ -25,6 +24,16 @@ EVENT_BYTES = 32 << 10
 STEP_SECONDS = 0.25
 # Of ten absent consumers, this many stop reading. The others vanish.
 STALLED_OF_TEN = 2
+
+
+def read_until(stream: socket.socket, marker: bytes) -> bytes:
+    received = b""
+    while marker not in received:
+        chunk = stream.recv(1 << 16)
+        if not chunk:
+            raise SoakFailure(f"a stream ended early: {received[-300:]!r}")
+        received += chunk
+    return received
 
 
 def subscribe(client: Client, selection: Json, index: int) -> ssl.SSLSocket:
