@@ -27,7 +27,17 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks.growth_rows import backlog, dead_letters, full_stores, many_users, streams, subscriptions, tokens, workers
+from benchmarks.growth_rows import (
+    backlog,
+    dead_letters,
+    full_stores,
+    many_users,
+    questions,
+    streams,
+    subscriptions,
+    tokens,
+    workers,
+)
 from benchmarks.growth_rows.trial import Trial, WorkNotDone
 from harness.figures import summary
 
@@ -89,6 +99,7 @@ ROWS = {
     "cell-lookup": Row(many_users.look_up_keys, 2000, "request", "keys in the map of cells"),
     "cell-reload": Row(many_users.reload_cell_map, 2000, "key", "keys in the map, a WebSocket for every 10"),
     "erase": Row(many_users.erase_conversations, 2000, "conversation", "stored conversations", is_on_disk=True),
+    "questions": Row(questions.list_open_questions, 2000, "request", "stored sessions without an open question"),
     "check-config": Row(tokens.check_config, 800, "token", "named tokens in check-config"),
     "start": Row(tokens.start, 800, "token", "named tokens at a start"),
     "reload": Row(tokens.reload, 800, "token", "named tokens at a reload"),
