@@ -69,6 +69,8 @@ COMPARISON_FLAGS = " --repeats {rounds} --require --no-build"
 ROUNDS = 3
 # In these comparisons, the servers differ less than the rounds do.
 MORE_ROUNDS = {"dashboards": 5, "large-cubic": 5, "large-bbr": 5}
+# The longest wait after one that has timed out. Full waits would add hours on a machine that stays busy.
+REPEATED_WAIT_S = 20
 
 
 def placeholders(options: argparse.Namespace) -> dict[str, object]:
@@ -128,8 +130,10 @@ def measure(name: str, options: argparse.Namespace) -> tuple[str, int]:
 
 
 def measure_all(names: list[str], report: Report, options: argparse.Namespace) -> None:
+    busy_cpus = 0.0
     for number, name in enumerate(names, 1):
-        busy_cpus = await_idle_machine(options.wait)
+        has_stayed_busy = busy_cpus > IDLE_CPUS_MAX
+        busy_cpus = await_idle_machine(min(options.wait, REPEATED_WAIT_S) if has_stayed_busy else options.wait)
         if number == 1 and options.wait and busy_cpus > IDLE_CPUS_MAX:
             sys.exit(f"nothing was measured, because {busy_cpus:.2f} CPUs are still busy after {options.wait} s; "
                      "stop the other programs, or pass --wait 0 to measure anyway")

@@ -27,6 +27,9 @@ def busy_cpus() -> float:
 
 def await_idle_machine(timeout_s: float) -> float:
     """Return the number of busy CPUs, as soon as it is at most `IDLE_CPUS_MAX` or `timeout_s` has passed."""
+    # Linux would otherwise write the files of a build or of the previous measurement up to 30 s later.
+    os.sync()
+
     deadline = time.monotonic() + timeout_s
     busy = busy_cpus()
     if busy > IDLE_CPUS_MAX and time.monotonic() < deadline:
