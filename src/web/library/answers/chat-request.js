@@ -21,15 +21,6 @@ import { isPassingStatus } from "./retries.js";
 const SLOW_UPLOAD_CHARS_PER_MS = 10;
 const REFUSAL_STATUS = 409;
 const REQUEST_FAILED = "The server could not take the request.";
-/**
- * A request that changes nothing. A server of version 0.10.0 takes it for an outdated approval, and responds with
- * `run: null`. A later server sees its `action`.
- */
-const VERSION_PROBE = {
-  action: { type: "probe", version: ACTION_VERSION },
-  messages: [{ id: "probe", role: "assistant", parts: [{ type: "tool-probe", state: "approval-responded" }] }],
-  relay: { after: -1 },
-};
 
 /** A request that has failed, or that the handler has refused. `message` is for the user, and `cause` for the developer. */
 export class ChatRequestError extends Error {
@@ -47,8 +38,6 @@ export class ChatRequestError extends Error {
 /** @internal */
 export class ActionSender {
   #options;
-  /** Whether the server is known to understand actions, or has been asked in vain. */
-  #isVersionChecked = false;
 
   /** @param {RequestOptions} options */
   constructor(options) {
@@ -57,23 +46,11 @@ export class ActionSender {
 
   /** Resolves with the run of the action's turn. @param {import("./chat-action.js").Action} action @param {RequestCall} call @returns {Promise<string>} */
   async send(action, call) {
-    const deadline = performance.now() + (this.#options.timeoutMs ?? 30_000);
-    const { ok, status, text, json } = await this.#post(
-      { action: { ...action, version: ACTION_VERSION } },
-      call,
-      deadline,
-    );
-    if (status === 500 && (await this.#isServerOutdated(call, deadline)))
-      throw new ChatRequestError(
-        REQUEST_FAILED,
-        REFUSAL_STATUS,
-        "the server has aep-relay-client 0.10.0, which is older than this page: upgrade the server",
-      );
+    const { ok, status, text, json } = await this.#post({ ...action, version: ACTION_VERSION }, call);
     // HTML and JSON come from a proxy or a framework, and may have a stack trace.
     const isForUsers = /^\s*[^\s<{[]/.test(text);
     if (!ok) throw new ChatRequestError(isForUsers ? text : REQUEST_FAILED, status, `HTTP ${status}: ${text}`);
 
-    this.#isVersionChecked = true;
     if (json?.run === null)
       throw new ChatRequestError(json.refusal ?? "The conversation has changed. Reload the page.", REFUSAL_STATUS);
     if (typeof json?.run !== "string")
@@ -85,16 +62,9 @@ export class ActionSender {
     return json.run;
   }
 
-  /** A server of version 0.10.0 throws for an action, and its handler hides why. @param {RequestCall} call @param {number} deadline */
-  async #isServerOutdated(call, deadline) {
-    if (this.#isVersionChecked) return false;
-    const reply = await this.#post(VERSION_PROBE, call, deadline).catch(() => undefined);
-    this.#isVersionChecked = reply?.json?.run !== null;
-    return !this.#isVersionChecked;
-  }
-
-  /** @param {object} members @param {RequestCall} call @param {number} deadline A value of `performance.now()`. */
-  async #post(members, { chatId, abortSignal, ...call }, deadline) {
+  /** @param {import("./chat-action.js").Action} action @param {RequestCall} call */
+  async #post(action, { chatId, abortSignal, ...call }) {
+    const deadline = performance.now() + (this.#options.timeoutMs ?? 30_000);
     const { api = "/api/chat", credentials, fetch = globalThis.fetch, ...common } = this.#options;
     const request = new AbortController();
     const { signal } = request;
@@ -108,7 +78,7 @@ export class ActionSender {
       for (const added of [await abortable(resolveOption(common.headers), signal), call.headers])
         new Headers(added).forEach((value, name) => headers.set(name, value));
       const commonBody = await abortable(resolveOption(common.body), signal);
-      const body = JSON.stringify({ ...commonBody, ...call.body, id: chatId, ...members });
+      const body = JSON.stringify({ ...commonBody, ...call.body, id: chatId, action });
 
       clearTimeout(timer);
       timer = setTimeout(abort, delayUntil(deadline + body.length / SLOW_UPLOAD_CHARS_PER_MS));

@@ -172,29 +172,24 @@ test("a failed request says whether a retry may help", async () => {
   }
 });
 
-test("a page and a server of different versions say so", async () => {
-  const id = newName();
-  /** Behaves as a server of 0.10.0, which needs `messages`, and refuses an outdated approval. @type {typeof fetch} */
-  const oldServer = async (_, init) =>
-    JSON.parse(String(init?.body)).messages ? Response.json({ run: null }) : new Response("not sent", { status: 500 });
-  const { chat } = await open(id, {}, {}, { fetch: oldServer });
-  await chat.sendMessage({ text: "q" });
-  assert.match(String(chat.error?.cause), /server has aep-relay-client 0.10.0, which is older than this page/);
-
+test("a request that fails with 500 is the only one that the page sends", async () => {
   let requests = 0;
-  const current = await open(
-    id,
+  const { chat } = await open(
+    newName(),
     {},
     {},
-    { fetch: async (url, init) => (requests++ ? fetch(url, init) : new Response("broken", { status: 500 })) },
+    { fetch: async () => (requests++, new Response("broken", { status: 500 })) },
   );
-  await current.chat.sendMessage({ text: "q" });
-  assert.deepEqual([current.chat.error?.message, requests, (await client.history(id)).events], ["broken", 2, []]);
+  await chat.sendMessage({ text: "q" });
+  assert.deepEqual([chat.error?.message, requests], ["broken", 1]);
+});
 
-  const oldPage = /** @type {any} */ ({ id, messages: [messageOf("q", "user")], trigger: "submit-message" });
+test("a request from another transport or another version is refused with the reason", async () => {
+  const id = newName();
+  const ofDefaultTransport = /** @type {any} */ ({ id, messages: [messageOf("q", "user")], trigger: "submit-message" });
   await assert.rejects(
-    publisher.answer(id, oldPage, () => streamOf([])),
-    { status: 400, message: /page is older than this server/ },
+    publisher.answer(id, ofDefaultTransport, () => streamOf([])),
+    { status: 400, message: /needs the `action` that RelayChatTransport posts/ },
   );
   const { refusal } = await publisher.answer(id, { action: { ...sending().action, version: 1 } }, () => streamOf([]));
   assert.match(String(refusal), /out of date/);

@@ -7,8 +7,7 @@ import { Refusal } from "../../answers/refusals.js";
 const SEND = { type: "send", id: "a", parts: [{ type: "text", text: "hello" }] };
 
 test("a well-formed action is accepted", () => {
-  for (const action of [SEND, { type: "regenerate", id: "a" }, { type: "probe" }])
-    assert.equal(parseAction({ action }), action);
+  for (const action of [SEND, { type: "regenerate", id: "a" }]) assert.equal(parseAction({ action }), action);
 });
 
 test("a malformed action is a bad request", () => {
