@@ -20,7 +20,6 @@ use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::coding_agents::hook::erasure::selection::{ErasedSessions, LocalCopy};
-use crate::limits::LIVE_SUFFIX;
 use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{Kind, Value, value_at};
@@ -31,14 +30,14 @@ const ROUNDS_MAX: usize = 5;
 /// Addresses what a cell still has of a key that it no longer owns.
 pub(super) const OLD_COPY: &str = "&old_copy=1";
 
-const OLDER_RELAY: &str = "this relay cannot list expired sessions; upgrade it";
+const NO_LIST: &str = "the relay's response has no list of names";
 
 /// The statuses that can depend on the session: a missing grant, a long name, or a copy in an unused history.
 const NAME_REFUSALS: [u16; 4] = [403, 414, 431, 501];
 
 enum Outcome {
     Erased,
-    /// The relay had no events of the session.
+    /// The relay had no events of the session or of its live session.
     Absent,
     Refused(String),
 }
@@ -72,7 +71,7 @@ pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) 
     let copies = if command.old_copy { Copies::Old } else { Copies::All(url) };
     match (&command.prefix, &command.session) {
         (Some(prefix), _) => erase_prefix(&link, copies, prefix, out)?,
-        (None, session) => erase_with_live_session(&link, copies, session.as_deref().unwrap_or_default(), out)?,
+        (None, session) => erase_named(&link, copies, session.as_deref().unwrap_or_default(), out)?,
     }
     Ok(0)
 }
@@ -82,38 +81,25 @@ pub(super) fn erase_old_copy(link: &RelayLink, prefix: &str, out: &mut dyn Write
     erase_prefix(link, Copies::Old, prefix, out)
 }
 
-/// Sends a request for each of the two sessions, because relays up to 0.10.0 erase only the one that a request names.
-/// The live session comes first, so that each response describes one session.
-fn erase_with_live_session(
-    link: &RelayLink,
-    copies: Copies<'_>,
-    session: &str,
-    out: &mut dyn Write,
-) -> Result<(), String> {
-    let live = (!session.ends_with(LIVE_SUFFIX)).then(|| format!("{session}{LIVE_SUFFIX}"));
-    let live_outcome = live.as_deref().map(|name| erase_session(link, name, copies.parameter())).transpose()?;
+/// Erases a session. The relay erases its live session in the same request.
+fn erase_named(link: &RelayLink, copies: Copies<'_>, session: &str, out: &mut dyn Write) -> Result<(), String> {
     let outcome = match copies {
         Copies::All(url) => erase_with_local_copies(link, url, session)?,
         Copies::Old => erase_session(link, session, OLD_COPY)?,
     };
 
-    let (mut was_found, mut refusal) = (false, None);
-    for (name, outcome) in [(session, outcome)].into_iter().chain(live.as_deref().zip(live_outcome)) {
-        match outcome {
-            Outcome::Erased => {
-                was_found = true;
-                print_erased(out, name);
-            }
-            Outcome::Absent => {}
-            Outcome::Refused(error) => _ = refusal.get_or_insert(error),
+    match outcome {
+        Outcome::Erased => {
+            print_erased(out, session);
+            Ok(())
         }
+        Outcome::Absent => {
+            let advice =
+                if session.contains('*') { "a * matches only itself, so use --prefix" } else { "check its name" };
+            Err(format!("the relay has no events of the session {}; {advice}", escape_unprintable(session)))
+        }
+        Outcome::Refused(error) => Err(error),
     }
-
-    if was_found || refusal.is_some() {
-        return refusal.map_or(Ok(()), Err);
-    }
-    let advice = if session.contains('*') { "a * matches only itself, so use --prefix" } else { "check its name" };
-    Err(format!("the relay has no events of the session {}; {advice}", escape_unprintable(session)))
 }
 
 fn erase_with_local_copies(link: &RelayLink, url: &RelayUrl, session: &str) -> Result<Outcome, String> {
@@ -162,8 +148,7 @@ fn erase_listed(
     listed: &NameList,
     out: &mut dyn Write,
 ) -> Result<(), String> {
-    let wait = if listed.omission.as_deref() == Some(OLDER_RELAY) { "" } else { "&wait=0" };
-    let parameters = [wait, copies.parameter()].concat();
+    let parameters = format!("&wait=0{}", copies.parameter());
     let (mut erased, mut refusal) = (Vec::new(), None);
     // In descending order, a live session precedes its session. A request that finds nothing would cost a sync.
     for name in listed.names.iter().rev() {
@@ -206,11 +191,10 @@ pub(super) fn list_names(
         let member = |name| value_at(&text, 0)?.member(name);
         let word = |name| Some(member(name)?.string()?.into_owned());
 
-        // A relay that ignores `erasable` and `prefix` sends its usual `sessions`.
-        let omission = if member("names").is_some() { word("reason") } else { Some(OLDER_RELAY.to_owned()) };
+        // A missing list must not count as an empty one, which would show that nothing remains.
+        let omission = if member("names").is_some() { word("reason") } else { Some(NO_LIST.to_owned()) };
         list.omission = omission.or(list.omission);
-        let entries = member("names").or_else(|| member("sessions")).into_iter().flat_map(|list| list.elements());
-        let names = entries.filter_map(|entry| entry.string().or_else(|| entry.member("session")?.string()));
+        let names = member("names").into_iter().flat_map(|list| list.elements()).filter_map(|name| name.string());
         list.names.extend(names.filter(|name| name.starts_with(prefix)).map(String::from));
         before = word("next");
         value_at(&text, 0).into_iter().for_each(&mut on_page);

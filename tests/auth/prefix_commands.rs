@@ -223,15 +223,14 @@ fn erasing_a_session_also_erases_its_live_session_and_no_other() {
     let server = start_relay(&[]);
     publish_sessions(&server, &["a", "a~live", "a~live2", "b~live", "c", "c~live"]);
 
-    expect_erased(run(&server, &eraser("a"), &["erase", "a"]), &["a", "a~live"]);
-    expect_erased(run(&server, MAIN_TOKEN, &["erase", "b"]), &["b~live"]);
+    expect_erased(run(&server, &eraser("a"), &["erase", "a"]), &["a"]);
+    expect_erased(run(&server, MAIN_TOKEN, &["erase", "b"]), &["b"]);
+    assert_eq!(all_names(&server), ["a~live2", "c", "c~live"]);
+    assert_eq!(server.replay(MAIN_TOKEN, "all").len(), 3);
+
+    expect_failure(run(&server, &eraser("c~live"), &["erase", "c"]), "403");
     expect_failure(run(&server, &eraser("a"), &["erase", "c~live"]), "403");
     expect_erased(run(&server, &eraser("c~live"), &["erase", "c~live"]), &["c~live"]);
-
-    publish_sessions(&server, &["c~live"]);
-    let partly_refused = run(&server, &eraser("c~live"), &["erase", "c"]);
-    assert_eq!(partly_refused.1, ["erased c~live"]);
-    expect_failure(partly_refused, "403");
 
     expect_failure(run(&server, MAIN_TOKEN, &["erase", "c*"]), "use --prefix");
     let response = server.request_and_read_response(MAIN_TOKEN, "DELETE /history?session=c*", "").json();
@@ -306,25 +305,26 @@ fn erase_gives_up_on_a_session_that_keeps_being_written() {
 }
 
 #[test]
-fn erase_and_tail_check_the_names_from_a_relay_that_ignores_the_prefix() {
+fn erase_fails_if_a_response_has_no_list_of_names() {
+    let address = start_mock(|_| json!({"sessions": [], "erased": false, "cursor": "c"}).to_string());
+    expect_failure(run_at(address, MAIN_TOKEN, &["erase", "--prefix=org/"]), "sessions may remain");
+}
+
+/// The reference relay is such a relay.
+#[test]
+fn tail_checks_the_names_in_the_stream_of_a_relay_that_ignores_the_prefix() {
     let events = ["org/a", "org2/a"].map(|session| event(session, 0).build());
     let stream = format!(": open\n\ndata: {}\n\ndata: {}\n\n: replay-complete\n\n", events[0], events[1]);
-    let mut sessions = vec!["org/a", "org2/a"];
     let address = start_mock(move |request| {
         if request.starts_with("GET /stream") {
             return stream.clone();
         }
-        sessions.retain(|name| request != format!("DELETE /history?session={}", name.replace('/', "%2F")));
-        let listed = Vec::from_iter(sessions.iter().map(|name| json!({"session": name})));
-        json!({"sessions": listed, "erased": true, "cursor": "c", "aep": "0.1"}).to_string()
+        json!({"sessions": [{"session": "org/a"}, {"session": "org2/a"}], "cursor": "c", "aep": "0.1"}).to_string()
     });
 
     for flag in ["--from=all", "--last=1"] {
         assert_eq!(run_at(address, MAIN_TOKEN, &["tail", "--prefix=org/", "--no-follow", flag]).1, events[..1]);
     }
-    let outcome = run_at(address, MAIN_TOKEN, &["erase", "--prefix=org/"]);
-    assert_eq!(outcome.1, ["erased org/a"]);
-    expect_failure(outcome, "upgrade it");
 }
 
 #[test]
