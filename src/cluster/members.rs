@@ -56,8 +56,6 @@ struct ClusterMember {
     silent_beats: u32,
     /// Whether this relay has seen all of the member's claims.
     has_announced: bool,
-    /// Whether its heartbeats show a version that cannot erase a session.
-    is_older: bool,
     map: MemberMap,
 }
 
@@ -73,18 +71,12 @@ impl MemberTable {
         self.members.entry(instance).or_default().silent_beats = 0;
     }
 
-    pub(super) fn on_heartbeat(&mut self, instance: u64, id: &str, lag_ms: u64, is_older: bool, map: MemberMap) {
+    pub(super) fn on_heartbeat(&mut self, instance: u64, id: &str, lag_ms: u64, map: MemberMap) {
         let member = self.members.entry(instance).or_default();
         member.id = excerpt(id);
         member.lag_ms = lag_ms;
-        member.is_older = is_older;
         member.map = map;
         self.silent_without_map.remove(&member.id);
-    }
-
-    /// Returns the id of a member that cannot erase a session.
-    pub(super) fn find_older_member(&self) -> Option<String> {
-        self.members.values().find(|member| member.is_older).map(|member| member.id.clone())
     }
 
     pub(super) fn on_claims_announced(&mut self, instance: u64) {

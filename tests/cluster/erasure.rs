@@ -227,20 +227,6 @@ fn an_erasure_changes_nothing_if_the_user_or_the_stream_may_not_purge() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn an_erasure_changes_nothing_while_an_older_relay_is_a_member() {
-    let nats = Nats::start();
-    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
-    publish_interleaved(&relay, 0..3);
-
-    nats.request_json("aep.aep.log.c", "aep-cluster 1 ff 1 1\n!{\"beat\":{\"id\":\"veteran\",\"lag_ms\":0}}\n");
-    expect_refusal(&relay, "the relay veteran has an older version");
-
-    nats.request_json("aep.aep.log.c", "aep-cluster 1 ff 2 2\n!{\"gone\":{\"instance\":255}}\n");
-    erase(&relay);
-}
-
-#[test]
-#[ignore = "needs nats-server"]
 fn an_erasure_during_an_outage_gets_503() {
     let mut nats = Nats::start();
     let relay = nats.start_ready_relay(&[("AEP_CLUSTER_PUBLISH_TIME", "2")]);

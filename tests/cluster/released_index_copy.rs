@@ -1,7 +1,8 @@
-//! Exchanges the index with a stand-in for release 8fa93a6 (0.8.0), as in a rolling upgrade.
+//! Exchanges the index with a stand-in for the previous release, as in a rolling upgrade.
 //!
-//! `data/8fa93a6/index-copy.jsonl` is what a relay of that release sent to a starting one, recorded by a subscriber in
-//! NATS. Both had two cores, `AEP_BUFFER_BYTES=1MiB`, `AEP_CLUSTER_COLD_BYTES=3MiB` and a stream of 16 MiB.
+//! `data/8fa93a6/index-copy.jsonl` is what a relay of that commit sent to a starting one, recorded by a subscriber in
+//! NATS. Both had two cores, `AEP_BUFFER_BYTES=1MiB`, `AEP_CLUSTER_COLD_BYTES=3MiB` and a stream of 16 MiB. Release
+//! 0.11.0 sends the same members, and also [`WITNESSES`].
 //!
 //! The sender was paused until unread records had expired, and a later record was deleted. Then a writer skipped a
 //! record number, and the stream was marked as restored. The relays with the tags 50000 to 50002 and the second writer
@@ -35,11 +36,17 @@ use crate::nats::{Nats, RawClient};
 use crate::support::Relay;
 
 const COPY: &str = include_str!("data/8fa93a6/index-copy.jsonl");
+/// The header's member for a cluster in which no other relay is running.
+const WITNESSES: &str = r#""witnesses":{"running":{},"stopped":{},"last_ms":0,"open":null,"unvouched_until":0}"#;
 /// The request of the starting relay, which holds the default `max_payload` of NATS.
 const REQUEST_SUBJECT: &str = "aep.aep.relay.index=1";
 const REQUEST: &[u8] = b"1048576";
 /// The header, the catalog, the cursor issuers and the questions of two owners.
 const LINES_BEFORE_SESSIONS: usize = 5;
+
+fn released_copy() -> String {
+    COPY.replacen('{', &format!("{{{WITNESSES},"), 1)
+}
 
 fn parse_lines(copy: &str) -> Vec<Value> {
     copy.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -57,7 +64,7 @@ fn fit_stream_to_copy(nats: &Nats) -> String {
     let state = &nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["state"];
     let time = humantime::parse_rfc3339(state["last_ts"].as_str().unwrap()).unwrap();
     let time_ms = time.duration_since(UNIX_EPOCH).unwrap().as_millis();
-    COPY.replacen(&header["time_ms"].to_string(), &time_ms.to_string(), 1)
+    released_copy().replacen(&header["time_ms"].to_string(), &time_ms.to_string(), 1)
 }
 
 fn start_from_released_copy(nats: &Nats) -> Relay {
@@ -102,16 +109,14 @@ fn a_relay_lists_the_sessions_and_questions_of_a_released_copy() {
 fn a_relay_answers_a_released_request_with_the_released_lines_in_their_order() {
     let nats = start_nats_allowing_deletes();
     let _relay = start_from_released_copy(&nats);
-    let released = parse_lines(COPY);
+    let released = parse_lines(&released_copy());
 
     let mut client = RawClient::connect(&nats);
     let mut copy = client.request(REQUEST_SUBJECT, REQUEST);
     while copy.iter().filter(|byte| **byte == b'\n').count() < released.len() {
         copy.extend(client.next_reply());
     }
-    let mut sent = parse_lines(str::from_utf8(&copy).unwrap());
-    // The release ignores this newer member.
-    sent[0].as_object_mut().unwrap().remove("witnesses").unwrap();
+    let sent = parse_lines(str::from_utf8(&copy).unwrap());
 
     // The relay has read further records, so the lines before the sessions have other values.
     let member_names = |lines: &[Value]| -> Vec<Vec<String>> {

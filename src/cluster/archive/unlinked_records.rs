@@ -3,8 +3,8 @@
 //! A writer links only to records that it has read and still remembers. After a restart, or beside another writer, it
 //! can therefore continue a session without a link to the record that holds the previous event.
 //!
-//! Such a loss can go without a notice if the catalog has dropped the session, if it was copied from a relay up to
-//! 0.7.0, or if thousands of newer records have displaced the lost one here.
+//! Such a loss can go without a notice if the catalog has dropped the session, or if thousands of newer records have
+//! displaced the lost one here.
 
 use std::collections::BTreeSet;
 

@@ -33,7 +33,7 @@ impl ErasureNote {
         sequences.into_blocks().chunks(BLOCKS_PER_NOTE).map(|blocks| Self::Purge { blocks: blocks.to_vec() }).collect()
     }
 
-    /// Returns the whole record. Its number is 0, so that relays before 0.6.0 skip it as a repeat.
+    /// Returns the whole record. Its number is 0, because it is not one of the writer's numbered records.
     pub(super) fn encode_record(&self, instance: u64) -> Vec<u8> {
         let mut payload = Vec::new();
         record::write_record_header(&mut payload, instance, 0, 1, &[]);

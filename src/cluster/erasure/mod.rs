@@ -36,19 +36,15 @@ pub(super) struct ErasureJob {
     /// The client's core.
     pub(super) core: CoreId,
     pub(super) request: Box<EraseRequest>,
-    /// Gets the id of a member that cannot erase, or `None`, once this relay is up to date.
-    pub(super) older_member: oneshot::Receiver<Option<String>>,
+    /// Resolves once this relay has caught up with the stream.
+    pub(super) caught_up: oneshot::Receiver<()>,
 }
 
 /// Runs one job at a time until the channel closes. The cores limit the number of jobs.
 pub(super) async fn serve_erasure_jobs(context: Arc<ClusterContext>, mut jobs: UnboundedReceiver<ErasureJob>) {
-    while let Some(ErasureJob { core, mut request, older_member }) = jobs.recv().await {
-        let result = match timeout(context.settings.publish_time, older_member).await {
-            Ok(Ok(None)) => erase_if_permitted(&context, &request).await,
-            Ok(Ok(Some(id))) => Err(ClusterRefusal::Unsupported(format!(
-                "nothing was erased, because the relay {id} has an older version that would keep the session; \
-                 upgrade or stop that relay"
-            ))),
+    while let Some(ErasureJob { core, mut request, caught_up }) = jobs.recv().await {
+        let result = match timeout(context.settings.publish_time, caught_up).await {
+            Ok(Ok(())) => erase_if_permitted(&context, &request).await,
             _ => Err(unfinished("this relay is not up to date with NATS".to_owned())),
         };
 

@@ -39,9 +39,7 @@ struct CopyHeader {
     sessions: usize,
     /// The sender's `AEP_BUFFER_BYTES`, which limits its questions.
     buffer_bytes: usize,
-    /// Absent from the copies of relays up to 0.9.0, which ignore it.
-    #[serde(default)]
-    witnesses: Option<EndWitnesses>,
+    witnesses: EndWitnesses,
 }
 
 /// What a relay had learned from the records up to `sequence`.
@@ -51,6 +49,6 @@ pub(super) struct IndexCopy {
     pub(super) time_ms: u64,
     pub(super) catalog: StreamCatalog,
     pub(super) issuers: CursorIssuerTable,
-    pub(super) witnesses: Option<EndWitnesses>,
+    pub(super) witnesses: EndWitnesses,
     pub(super) questions: Vec<TableCopy>,
 }

@@ -47,7 +47,7 @@ impl IndexSnapshot {
         let sessions = catalog.share_sessions();
         let owners = context.shared.owners.cores();
         let buffer_bytes = context.shared.limits.replay_bytes_max;
-        let witnesses = Some(witnesses.clone());
+        let witnesses = witnesses.clone();
         let header = CopyHeader { sequence, time_ms, owners, sessions: sessions.len(), buffer_bytes, witnesses };
 
         let mut snapshot = Self { unsent: BytesMut::new(), questions, sessions };

@@ -156,14 +156,14 @@ impl ClusterNode {
         view.witnesses.on_note(from, &note, view.sequence);
 
         match note {
-            ClusterNote::Join { id, tag, stream, lost_until_ms } => {
+            ClusterNote::Join { id, tag, lost_until_ms, .. } => {
                 if lost_until_ms.is_some() && from == local {
                     self.membership.on_loss_report_read_back(tag);
                 }
-                view.members.on_heartbeat(from, &id, 0, stream.is_none(), MemberMap::Unknown);
+                view.members.on_heartbeat(from, &id, 0, MemberMap::Unknown);
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, stream, probe, connected, disconnected, map, .. } => {
+            ClusterNote::Beat { id, lag_ms, probe, connected, disconnected, map, .. } => {
                 if let Some(client) = disconnected {
                     self.context.shared.counts.siblings.record_remote_disconnect(&client);
                 }
@@ -172,13 +172,7 @@ impl ClusterNode {
                 {
                     self.context.shared.counts.siblings.record_remote_connect(&client);
                 }
-                view.members.on_heartbeat(
-                    from,
-                    &id,
-                    lag_ms,
-                    stream.is_none(),
-                    map.map_or(MemberMap::None, MemberMap::Reported),
-                );
+                view.members.on_heartbeat(from, &id, lag_ms, map.map_or(MemberMap::None, MemberMap::Reported));
                 self.membership.map_standing_mut().on_move_seen_if(map.is_some_and(|map| map.has_leaving_key));
                 self.probe_local_claimants(probe.into_iter(), None);
             }
@@ -307,9 +301,7 @@ impl ClusterNode {
         self.context.catalog().replace_with_copy(catalog);
 
         self.view.issuers = issuers;
-        if let Some(witnesses) = witnesses {
-            self.view.witnesses = witnesses;
-        }
+        self.view.witnesses = witnesses;
         self.send_cursor_timeline_to_cores();
 
         let questions = Arc::from(questions);

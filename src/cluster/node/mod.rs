@@ -82,7 +82,8 @@ enum ClaimQuery {
     Roster(CoreId, RosterQuery),
     /// An owner's page of questions.
     Routes(CoreId, Box<StreamPageRequest>),
-    OlderMember(oneshot::Sender<Option<String>>),
+    /// Lets an erasure begin.
+    CaughtUp(oneshot::Sender<()>),
 }
 
 /// What this relay has learned from the stream. A gap discards most of it.
@@ -386,7 +387,7 @@ impl ClusterNode {
                 self.context.send_notice_to_core(core, ClusterMail::Roster(query.conn, view.claims.roster(&query)))
             }
             Some(ClaimQuery::Routes(owner, read)) => self.add_question_routes(owner, *read),
-            Some(ClaimQuery::OlderMember(reply)) => drop(reply.send(view.members.find_older_member())),
+            Some(ClaimQuery::CaughtUp(reply)) => _ = reply.send(()),
             None => {}
         }
 
@@ -516,10 +517,10 @@ impl ClusterNode {
     }
 
     fn begin_erasure(&mut self, core: CoreId, request: Box<EraseRequest>) {
-        let (reply, older_member) = oneshot::channel();
-        self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::OlderMember(reply)));
+        let (reply, caught_up) = oneshot::channel();
+        self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::CaughtUp(reply)));
 
-        let _task_outlives_the_node = self.erasures.send(ErasureJob { core, request, older_member });
+        let _task_outlives_the_node = self.erasures.send(ErasureJob { core, request, caught_up });
     }
 
     /// Answers with a snapshot at the last record applied, unless this relay is recovering from a gap.

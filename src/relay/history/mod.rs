@@ -95,8 +95,6 @@ struct EventPage {
     before: Option<EventSortKey>,
     /// See [`EventListing::expected_id`].
     expected_id: Option<u64>,
-    /// Whether `next` ends in `.` and a hash of its event's id. Older relays of a cluster cannot parse that.
-    is_in_cell: bool,
     is_for_copy: bool,
     /// See [`EventListing::asked_position`].
     position: Option<Position>,
@@ -115,14 +113,7 @@ impl HistoryRequest {
                 let (before, expected_id) = before.map(parse_event_token).transpose()?.unzip();
                 let (expected_id, is_for_copy) = (expected_id.filter(|_| is_in_cell), is_for_copy(target));
                 let position = parse_asked_position(target, limit)?;
-                Ok(HistorySubject::Events(EventPage {
-                    session,
-                    before,
-                    expected_id,
-                    is_in_cell,
-                    is_for_copy,
-                    position,
-                }))
+                Ok(HistorySubject::Events(EventPage { session, before, expected_id, is_for_copy, position }))
             }
             None => Ok(HistorySubject::Sessions(before.map(parse_before_token).transpose()?)),
         })
@@ -326,6 +317,10 @@ fn parse_before_token(text: &str) -> Result<(u64, u64), Response> {
 }
 
 /// Parses `KEY` or `KEY.HASH`. A missing hash is 0, which no event has.
+///
+/// A move gives events new arrival numbers, so the token ends in a hash of its event's id, which a relay with a cell map
+/// checks. If the token's key belongs to another event, the next page begins with all events at that position. If the
+/// session has late events, the page begins no earlier than the end of its losses.
 fn parse_event_token(text: &str) -> Result<(EventSortKey, u64), Response> {
     let (key, id) = text.split_once('.').unwrap_or((text, "0"));
     EventSortKey::parse(key).zip(u64::from_str_radix(id, 16).ok()).ok_or_else(|| bad_request(BEFORE_RULE))
@@ -642,7 +637,7 @@ fn write_events(body: &mut ObjectWriter, page: &EventPage, part: &HistoryQuery, 
     let HistoryTarget::Events(listing) = &part.target else { return };
     let next = if part.found.has_more { listing.oldest_item } else { None };
     let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_url_token());
-    let next = next.map(|key| if page.is_in_cell { format!("{key}.{:x}", listing.oldest_id) } else { key });
+    let next = next.map(|key| format!("{key}.{:x}", listing.oldest_id));
     body.string("session", &listing.session);
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());

@@ -69,17 +69,6 @@ fn a_released_copy_is_written_back_with_the_same_members_and_values() {
     }
 }
 
-/// Relays up to 0.7.0 send such copies.
-#[test]
-fn a_copy_without_unlinked_records_is_accepted() {
-    let mut line: Value = serde_json::from_str(released_lines().catalog).unwrap();
-    line.as_object_mut().unwrap().remove("unlinked").unwrap();
-
-    let catalog: StreamCatalog = decode(&line.to_string());
-
-    assert!(catalog.unlinked_records("unlinked", 0, catalog.last_read_arrival()).is_empty());
-}
-
 #[test]
 fn a_released_copy_shows_how_far_the_stream_was_read_and_what_it_lost() {
     let catalog = released_catalog();
