@@ -276,7 +276,8 @@ pub(super) struct LockedSession<'a> {
     state: HookState,
     /// Events that have a position and must be saved before the lock is released.
     events: Vec<String>,
-    /// Whether the monitor has changed the state without adding an event.
+    /// Whether the state has changed without an event. The monitor's updates and restrictions set this, and so does
+    /// [`SessionFiles::lock`] when it drops a task without an origin.
     is_changed: bool,
     /// The digest of the masks that this process applies.
     own_masks: Option<String>,
@@ -421,8 +422,10 @@ impl LockedSession<'_> {
         }
     }
 
+    /// Takes the task from `started`, which must be the session's next event.
     fn update_task(&mut self, started: &DraftEvent) {
-        if task::update(&mut self.state.task, started) {
+        let origin = Position { epoch: self.state.epoch, seq: self.state.next_seq };
+        if task::update(&mut self.state.task, started, origin) {
             self.state.masks.clone_from(&self.own_masks);
         }
     }
@@ -446,16 +449,14 @@ impl LockedSession<'_> {
     fn open_main_run(&mut self, id: String, transcript: Option<String>, mut started: DraftEvent) {
         self.state.review.take_if(|review| review.run != id);
         // Further input for a running turn repeats its id.
-        if self.state.run.take_if(|run| run.id == id).is_none() {
-            self.update_task(&started);
-        }
+        let is_new_run = self.state.run.take_if(|run| run.id == id).is_none();
         // A run that was interrupted without a hook ends here.
         self.cancel_run("user", &started.capture);
+        if is_new_run {
+            self.update_task(&started);
+        }
 
         started.run = Some(id.clone());
-        if let Some(task) = &mut self.state.task {
-            task.record_origin(Position { epoch: self.state.epoch, seq: self.state.next_seq });
-        }
         let (event, _) = self.emit_event(&started);
         self.state.run = Some(OpenRun { id, event, subagent: String::new(), transcript, prompt: None });
     }

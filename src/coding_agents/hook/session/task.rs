@@ -20,8 +20,10 @@ pub(super) struct SessionTask {
     excerpt: String,
     /// The level at which the prompt was published.
     capture: String,
-    /// The position of the event that carried the prompt, as `EPOCH:SEQ`. Releases up to 0.11.0 did not store it.
-    origin: Option<String>,
+    /// The position of the event that carried the prompt, as `EPOCH:SEQ`. Releases up to 0.11.0 did not store it,
+    /// and `SessionFiles::lock` drops their tasks.
+    #[serde(default)]
+    origin: String,
 }
 
 impl SessionTask {
@@ -34,22 +36,17 @@ impl SessionTask {
 
         let mut members = ObjectWriter::default();
         members.string(name, &self.excerpt);
-        members.optional(&origin_key(name), self.origin.as_deref());
+        members.string(&origin_key(name), &self.origin);
         Some(join_objects(&draft.data, &finish_json(members)))
     }
 
     pub(super) fn origin(&self) -> Option<Position> {
-        Position::parse(self.origin.as_ref()?)
-    }
-
-    /// Records the position of a `run.started` event as that of the prompt, unless an earlier event carried it.
-    pub(super) fn record_origin(&mut self, position: Position) {
-        self.origin.get_or_insert_with(|| position.to_string());
+        Position::parse(&self.origin)
     }
 }
 
-/// Takes the task from a `run.started` event, whose prompt is already masked. Returns whether it has one.
-pub(super) fn update(task: &mut Option<SessionTask>, started: &DraftEvent) -> bool {
+/// Takes the task from the `run.started` event at `origin`, whose prompt is already masked. Returns whether it has one.
+pub(super) fn update(task: &mut Option<SessionTask>, started: &DraftEvent, origin: Position) -> bool {
     task.take_if(|task| task.capture != started.capture);
 
     let mut excerpt = started.prompt().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
@@ -64,6 +61,6 @@ pub(super) fn update(task: &mut Option<SessionTask>, started: &DraftEvent) -> bo
         excerpt.truncate(excerpt.floor_char_boundary(TASK_BYTES_MAX - '…'.len_utf8()));
         excerpt.push('…');
     }
-    *task = Some(SessionTask { excerpt, capture: started.capture.clone(), origin: None });
+    *task = Some(SessionTask { excerpt, capture: started.capture.clone(), origin: origin.to_string() });
     true
 }
