@@ -44,6 +44,7 @@ mod restore;
 mod slow_neighbours;
 mod stored_history;
 mod streams;
+mod subscription_ids;
 mod subscriptions;
 mod task_leases;
 mod unmatched_limit;

@@ -68,8 +68,6 @@ type Settings = &'static [(&'static str, &'static str)];
 pub struct Fleet {
     pub workers: Vec<Child>,
     pub server: Server,
-    /// The directory of the `worker.py` that [`Self::add_worker`] runs.
-    pub examples: String,
     port: TcpListener,
     settings: Settings,
     proxy: Proxy,
@@ -87,7 +85,7 @@ impl Fleet {
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Server::start(|options| set_relay_options(options, &port, settings));
         let proxy = Proxy::forward_to(server.address()).without_half_close();
-        Self { workers: Vec::new(), server, examples: EXAMPLES.to_owned(), port, settings, proxy, python }
+        Self { workers: Vec::new(), server, port, settings, proxy, python }
     }
 
     /// Kills the relay, if it is running, and starts another.
@@ -129,7 +127,7 @@ impl Fleet {
     /// Adds a worker. A `broken` one rejects every task at once, and a `wider` one also subscribes to tool calls. After
     /// a failure, a `patient` one pauses for ten minutes, and a `hasty` one only reports the pause on standard output.
     pub fn add_worker_variant(&mut self, variant: &str) {
-        self.spawn_python_worker(&["-c", DRIVER, &self.examples.clone(), variant]);
+        self.spawn_python_worker(&["-c", DRIVER, EXAMPLES, variant]);
     }
 
     /// Returns each run so far as its task, attempt and process id.
