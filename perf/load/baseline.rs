@@ -20,6 +20,7 @@ const NOT_OF_THE_LOAD: [&str; 11] = [
     "--report",
     "--target",
     "--token-file",
+    // Stored reports of release 0.11.0 can have this name for `--target`.
     "--url",
 ];
 

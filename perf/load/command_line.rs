@@ -9,7 +9,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use super::arguments::Arguments;
 use super::url::without_secrets;
 
-const URL_FLAGS: [&str; 3] = ["--target", "--url", "--metrics-url"];
+const URL_FLAGS: [&str; 2] = ["--target", "--metrics-url"];
 
 /// Parses the arguments. A usage error may quote a URL whose `--target` was forgotten, and then omits its secrets.
 pub(super) fn parse_arguments() -> Result<Arguments, clap::Error> {

@@ -8,10 +8,6 @@
 #     --from-literal=token="$(openssl rand -hex 32)" --from-literal=admin-token="$(openssl rand -hex 32)" \
 #     --from-literal=metrics-token="$(openssl rand -hex 32)"
 #
-# To upgrade from the manifests of 0.4.0, label the running pods first. Otherwise the service accepts no new connections
-# until a new pod is ready:
-#   kubectl label pods --selector app.kubernetes.io/name=aep-relay,pod-template-hash app.kubernetes.io/component=cluster
-#
 # Prometheus can scrape each pod's port `admin` with metrics-token. Restart the pods after you add or change that
 # token. The relay notices changes to the other two, unless you mount the secret with subPath.
 apiVersion: v1

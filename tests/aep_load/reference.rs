@@ -40,14 +40,15 @@ impl Drop for ReferenceRelay {
 #[ignore = "needs other programs"]
 fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
     let reference = ReferenceRelay::start();
-    for (kind, scenario, delivered) in [
-        ("reference", "fanout --events 100 --batch 50 --window 50", 400),
-        ("reference", "resume --preload 30 --cut-every 20 --events 50 --window 5", 320),
-        ("reference", "fanout --events 20 --window 1 --filter one --dashboards 2", 60),
-        ("node", "fanout --events 20 --window 1 --filter one --publish ws", 20),
+    for (scenario, delivered) in [
+        ("fanout --events 100 --batch 50 --window 50", 400),
+        ("resume --preload 30 --cut-every 20 --events 50 --window 5", 320),
+        ("fanout --events 20 --window 1 --filter one --dashboards 2", 60),
+        ("fanout --events 20 --window 1 --filter one --publish ws", 20),
     ] {
         let arguments: Vec<&str> = scenario.split(' ').chain(["--consumers", "4", "--binding", "mix"]).collect();
-        let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, reference.address, kind));
+        let (status, report, stderr) =
+            run_and_parse_report(&mut aep_load_command(&arguments, reference.address, "reference"));
         assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
         assert_eq!(report["figures"]["delivered"], delivered, "{scenario}");
         assert_eq!(report["figures"]["replay_exhausted"], 0, "the marker session's gap must not be counted");

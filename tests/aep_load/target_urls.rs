@@ -62,7 +62,7 @@ fn a_secret_in_a_url_reaches_no_report_and_no_error() {
     let address = relay.address();
     let directory = support::scratch_directory("load-secrets");
     let link = format!("http://{address}/#token=hunter2");
-    for target in [format!("--target {link}"), format!("--url={link}"), format!("--target {link},{link}")] {
+    for target in [format!("--target {link}"), format!("--target={link}"), format!("--target {link},{link}")] {
         expect_no_secret(&format!("{FANOUT} --histograms log {target}"), &directory, 0);
     }
 

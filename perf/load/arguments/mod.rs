@@ -89,7 +89,7 @@ pub(crate) struct CommonArgs {
     /// Server to test: an http or https URL, or unix:/PATH.
     /// For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves to the
     /// next URL each time it reconnects (default: http://127.0.0.1:8787, even if AEP_URL or AEP_CONFIG is set)
-    #[arg(long = "target", alias = "url", global = true, value_name = "URL")]
+    #[arg(long = "target", global = true, value_name = "URL")]
     pub(crate) given_target: Option<String>,
     /// Send the token in this file (or set AEP_TOKEN or AEP_TOKEN_FILE)
     #[arg(long, global = true, value_name = "FILE")]
@@ -208,7 +208,6 @@ pub(crate) enum ServerKind {
     /// An AEP relay
     Aep,
     /// The AEP reference relay, which runs on Node.js
-    #[value(alias = "node")]
     Reference,
     /// A baseline server (aep-bare or aep-forward), which has no hello handshake and filters only by session
     Bare,

@@ -157,7 +157,7 @@ impl SessionWorkload {
     }
 }
 
-/// Skips the members that the relay adds to an attempt of a tracked delivery. Older relays do not send them.
+/// Skips the members that the relay adds to an attempt of a tracked delivery.
 fn skip_attempt_members(mut members: &[u8]) -> &[u8] {
     for name in [&b",\"attempt\":"[..], b",\"ack_timeout_ms\":"] {
         if let Some(value) = members.strip_prefix(name) {

@@ -14,7 +14,7 @@ use super::connected_agents::{advice_on_connecting, chosen_settings_files, is_co
 use super::hooks;
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
-use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifier, print_lines, reachability};
+use super::{SetupResult, codex_hook_trust, notification_check, notifier, print_lines, reachability};
 use crate::cli::{CodingAgent, NotifyCommand, VERSION};
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
 use crate::client::user_files::absolute_path_string;
@@ -195,7 +195,7 @@ impl SetupChecks {
     /// Warns of commands that work now, but could block their agent once the program is gone.
     fn warn_of_hooks_without_exit_guard(&self, file: &HookSettingsFile) -> SetupResult<()> {
         // `setup` leaves the commands that Codex trusts unguarded, and relies on the launcher instead.
-        let relies_on_launcher = file.agent == CodingAgent::Codex && launcher::has_failure_guard(&self.installation);
+        let relies_on_launcher = file.agent == CodingAgent::Codex;
         if relies_on_launcher
             || file
                 .installed_commands()?

@@ -51,11 +51,6 @@ fn launcher_script(link: &Path) -> SetupResult<String> {
     Ok(SCRIPT.replacen("LINK", &shell_quote_path(link)?, 1))
 }
 
-/// Returns whether the installed script turns a hook's failure into status 1. The script of 0.4.0 does not.
-pub(super) fn has_failure_guard(installation: &Installation) -> bool {
-    fs::read_to_string(&installation.launcher).is_ok_and(|script| script.contains(" || exit 1\n"))
-}
-
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) -> Result<(), String> {
     if installation.launcher.exists() {
         plan.plan_file_write_with_mode(

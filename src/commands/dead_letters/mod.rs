@@ -158,7 +158,7 @@ fn collect_session_ids(
     while let Some(after) = next {
         let page = source.read_page(DeadLetterFilter { tenant, session: Some(session) }, &after, PAGE_RECORDS_MAX)?;
         let page = Page::parse(&page, &after, PAGE_RECORDS_MAX)?;
-        // An older relay ignores the session filter.
+        // Dropping a letter cannot be undone, so the command checks the session itself.
         let own = page.records.into_iter().filter(|record| text(*record, "session_id").as_deref() == Some(session));
         ids.extend(own.filter_map(|record| text(record, "id")));
         // Dead letters that arrive during the command may add to a full store's number.

@@ -60,8 +60,7 @@ impl<'a> HistoryClient<'a> {
         self.is_incomplete
     }
 
-    /// Lists at least `count` sessions if there are that many, the most recently active first. Older relays ignore
-    /// `since` and `prefix`.
+    /// Lists at least `count` sessions if there are that many, the most recently active first.
     pub(super) fn fetch_sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
         self.is_incomplete = false;
         let since = since_ms.and_then(rfc3339::format_unix_ms);
@@ -69,7 +68,6 @@ impl<'a> HistoryClient<'a> {
         let target = self.page_target(&since, count);
         let text = self.fetch_page(&target)?;
 
-        let prefix = self.subscription.prefix;
         self.read_pages(FirstPage { target, text }, count, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
             let ends = entries.filter_map(|entry| {
@@ -77,7 +75,7 @@ impl<'a> HistoryClient<'a> {
                 let session = entry.member("session")?.string()?.into_owned();
                 Some(LastMatch { session, time_ms: latest.time_ms(), position: latest.position })
             });
-            ends.filter(|end| end.session.starts_with(prefix)).collect()
+            ends.collect()
         })
     }
 

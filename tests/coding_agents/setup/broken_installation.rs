@@ -182,13 +182,12 @@ fn doctor_warns_of_hooks_without_an_exit_guard_until_setup_runs_and_names_wrappe
     for (_, path) in SETTINGS {
         edit(path, " || exit 1", "");
     }
-    // Like the launcher of 0.4.0, this one passes on any failure.
-    let launcher = shlex::split(&machine.installed_stop_hook_command(".codex/hooks.json")).unwrap().remove(0);
-    write_script(Path::new(&launcher), &format!(r#"exec '{}' "$@""#, program.display()));
     let report = expect_success(machine.run_aep_relay(&["doctor"]));
-    for (agent, _) in SETTINGS {
+    assert!(!report.contains("no problem"), "{report}");
+    for (agent, path) in SETTINGS {
         let warning = format!("WARNING  a missing or damaged aep-relay could block {agent}. Run `aep-relay setup`");
-        assert!(report.contains(&warning) && !report.contains("no problem"), "{report}");
+        // The launcher guards the commands of Codex.
+        assert_eq!(report.contains(&warning), path != ".codex/hooks.json", "{report}");
     }
 
     machine.set_up_all_agents(program);

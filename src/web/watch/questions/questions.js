@@ -319,7 +319,7 @@ export class Questions {
     return question;
   }
 
-  /** Closes a question that a user has dismissed for everybody. A relay up to 0.5.0 keeps listing it. @param {string | undefined} id */
+  /** Closes a question that a user has dismissed for everybody. @param {string | undefined} id */
   dismiss(id) {
     const question = this.find(id);
     if (!question || (question.closed && !question.isExpired && !question.isUnlisted)) return;
