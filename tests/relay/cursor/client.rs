@@ -1,16 +1,17 @@
 //! An SSE client for cursor streams, which keeps the last id as `EventSource` does.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Http, Relay, path_with_query, request_bytes};
 
-/// A message of a cursor stream that a script would see, or the marker that ends a replay.
+/// A message of a cursor stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CursorMessage {
     Event(String),
     Notice(String, Value),
+    /// The `cursor` notice that ends a replay.
     Live,
-    /// A message with only an id.
+    /// A `cursor` notice that does not end a replay.
     Cursor,
 }
 
@@ -42,12 +43,13 @@ impl CursorStream {
         let authorization = relay.authorization_header();
         let mut fields = fields.to_vec();
         fields.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
+        let parameters = &[parameters, &[("cursor_events", "1")]].concat();
         let mut http = Http::connect(relay);
         http.send(request_bytes("GET", &path_with_query("/stream", parameters), &fields, b""));
         Self::from_pending_response(http)
     }
 
-    /// Reads the response up to its opening id.
+    /// Reads the response up to its opening cursor.
     #[track_caller]
     pub fn from_pending_response(mut http: Http) -> Self {
         assert_eq!(http.read_response_head().status, 200);
@@ -75,12 +77,13 @@ impl CursorStream {
     #[track_caller]
     pub fn next_message(&mut self) -> Option<CursorMessage> {
         let mut chunk = self.http.read_chunk()?;
-        while chunk == b": ping\n\n" {
+        while chunk == b": ping\n" || chunk == b": ping\n\n" {
             chunk = self.http.read_chunk()?;
         }
         let text = String::from_utf8(chunk).unwrap();
         let mut lines: Vec<&str> = text.strip_suffix("\n\n").unwrap().split('\n').collect();
-        if let Some(id) = lines[0].strip_prefix("id: ") {
+        let id = lines[0].strip_prefix("id: ");
+        if let Some(id) = id {
             assert!(id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{id}");
             self.cursor = id.to_owned();
             lines.remove(0);
@@ -90,6 +93,16 @@ impl CursorStream {
         Some(match lines[..] {
             [] => CursorMessage::Cursor,
             [": live"] => CursorMessage::Live,
+            ["event: cursor", data] => {
+                let notice: Value = field(data, "data: ").parse().unwrap();
+                let id = id.expect("a cursor notice has an id");
+                if notice == json!({"cursor": id, "live": true}) {
+                    CursorMessage::Live
+                } else {
+                    assert_eq!(notice, json!({"cursor": id}));
+                    CursorMessage::Cursor
+                }
+            }
             [data] => CursorMessage::Event(field(data, "data: ")),
             [name, data] => CursorMessage::Notice(field(name, "event: "), field(data, "data: ").parse().unwrap()),
             _ => panic!("not a message of a cursor stream: {text:?}"),
