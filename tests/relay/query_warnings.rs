@@ -21,8 +21,8 @@ fn replay(relay: &Relay, query: &str) -> (Vec<String>, Vec<String>) {
         .unwrap();
     let body = response.body_mut().read_to_string().unwrap();
 
-    let lines = |prefix| body.lines().filter_map(|line| line.strip_prefix(prefix)).map(str::to_owned).collect();
-    (lines(": warning "), lines("data: "))
+    let lines = |prefix| body.lines().filter_map(move |line| line.strip_prefix(prefix)).map(str::to_owned);
+    (lines(": warning ").collect(), lines("data: ").filter(|data| data.contains(r#""aep":"#)).collect())
 }
 
 #[test]

@@ -110,19 +110,20 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
 
     let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish_request(event(seq).into()))).collect();
     run(&mut machine);
-    let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now", ""));
+    let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now&cursor_events=1", ""));
     run(&mut machine);
 
     let received = |machine: &mut SimEngine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());
     let opening = received(&mut machine).unwrap();
-    assert!(opening.contains(": live") && !opening.contains("data:"), "{opening}");
+    let count_events = |text: &str| text.matches(r#"data: {"aep""#).count();
+    assert!(opening.contains(r#""live":true"#) && count_events(&opening) == 0, "{opening}");
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers.is_empty()));
     assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_batches_to_send()), "there is no backpressure");
 
     disk.borrow_mut().stall_for_iterations(0);
     machine.run_until_idle(&mut random);
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
-    assert_eq!(received(&mut machine).unwrap().matches("data:").count(), posts.len());
+    assert_eq!(count_events(&received(&mut machine).unwrap()), posts.len());
 }
 
 #[test]

@@ -92,11 +92,13 @@ impl ScaleWorld {
         streams
     }
 
-    /// Checks that each stream has received exactly its session's event `seq` and no notice. Returns their cursors.
+    /// Checks that each stream has received exactly its session's event `seq` and no notice other than cursors.
+    /// Returns their cursors.
     fn expect_event(&mut self, streams: &[SimConn], seq: usize) -> Vec<String> {
         let check = |(index, at): (usize, &SimConn)| {
             let text = String::from_utf8(std::mem::take(&mut self.machine.socket(*at).unwrap().received)).unwrap();
-            let events: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("data: ")).collect();
+            let data = text.lines().filter_map(|line| line.strip_prefix("data: "));
+            let events: Vec<&str> = data.filter(|data| !data.starts_with(r#"{"cursor":"#)).collect();
             assert_eq!(events, [event_json(index % self.sessions, seq)], "consumer {index}");
             text.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap().to_owned()
         };

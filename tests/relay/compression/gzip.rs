@@ -53,9 +53,10 @@ impl GzipStream {
         self.messages.pop_front()
     }
 
-    /// Returns the next event, or `None` at the end of the body.
+    /// Returns the next event or notice other than a cursor, or `None` at the end of the body.
     pub fn next_event(&mut self) -> Option<String> {
         std::iter::from_fn(|| self.next_message())
+            .filter(|message| !message.contains("\nevent: cursor\n"))
             .find_map(|message| Some(message.split_once("data: ")?.1.trim_end().into()))
     }
 

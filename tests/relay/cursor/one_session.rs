@@ -104,12 +104,14 @@ fn an_events_cursor_resumes_exactly_with_any_filter_also_after_a_restart_with_ot
 #[test]
 fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
     let relay = start_relay(&[("AEP_CORES", "2")]);
-    let request =
-        format!("GET {} HTTP/1.0\r\n\r\n", path_with_query("/stream", &[("cursor", "now"), ("filter", FILTER)]));
+    let request = format!(
+        "GET {} HTTP/1.0\r\n\r\n",
+        path_with_query("/stream", &[("cursor", "now"), ("cursor_events", "1"), ("filter", FILTER)])
+    );
     let open_unchunked = || {
         let mut http = Http::connect(&relay);
         http.send(&request);
-        http.read_until_inclusive(b": live\n\n").unwrap();
+        http.read_until_inclusive(b"\"live\":true}\n\n").unwrap();
         http
     };
     // Each core gets consumers of both kinds.

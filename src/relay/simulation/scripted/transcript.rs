@@ -67,8 +67,9 @@ impl Transcript {
         }
 
         if let Some(data) = field("data: ") {
-            let word = abbreviate(field("event: ").unwrap_or_default(), &serde_json::from_str(data).unwrap());
-            return if cursor.is_some() { word + "+cursor" } else { word };
+            let name = field("event: ").unwrap_or_default();
+            let word = abbreviate(name, &serde_json::from_str(data).unwrap());
+            return if cursor.is_some() && name != "cursor" { word + "+cursor" } else { word };
         }
         let word = field(": ").unwrap_or("cursor").replace(' ', ":");
         if field("retry: ").is_some() { word + "+retry" } else { word }
