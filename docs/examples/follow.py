@@ -50,6 +50,7 @@ def parse(lines: Iterable[bytes]) -> Iterator[Message]:
 def follow(cursor: str) -> Iterator[Message]:
     """Yield the messages after the cursor, and reconnect whenever the stream ends."""
     while True:
+        # Only a 0.11.0 relay needs `cursor_events`. Later relays ignore it.
         query = urlencode({"cursor": cursor, "cursor_events": 1})
         request = Request(f"{RELAY}/stream?{query}", headers=HEADERS)
         try:

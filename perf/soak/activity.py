@@ -88,7 +88,7 @@ async def read_history(load: Load) -> None:
     # The relay keeps 500 sessions in memory.
     fillers = [event("archiver", load.name("filler"), 0, "progress.step", 100) for _ in range(600)]
     await load.client.call("POST", "/events", 202, fillers)
-    path = target("/stream", filter={"session": session}, cursor="start", cursor_events="1")
+    path = target("/stream", filter={"session": session}, cursor="start")
     async with load.client.stream(path, True) as replay:
         for expected in sent:
             expect(await receive_type(replay, "progress.step"), expected, "a replayed event")

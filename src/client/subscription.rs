@@ -142,6 +142,7 @@ impl<'a> TailSubscription<'a> {
             self.open_websocket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {
             let live = if is_live { "" } else { "&live=0" };
+            // A 0.11.0 relay needs `cursor_events` to send cursor notices with data. Later relays ignore it.
             self.open_stream(&format!("&cursor={}&cursor_events=1{live}", percent_encode(cursor)))?
         };
 

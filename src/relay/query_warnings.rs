@@ -29,11 +29,10 @@ const SUBSCRIPTIONS: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::Subscribe];
 const ALL: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::List, ReadRoute::Subscribe];
 
 /// Each name, the routes that take it as a parameter, and whether it is a key of `filter`.
-const NAMES: [(&str, &[ReadRoute], bool); 22] = [
+const NAMES: [(&str, &[ReadRoute], bool); 21] = [
     ("filter", ALL, false),
     ("capture", ALL, true),
     ("cursor", SUBSCRIPTIONS, false),
-    ("cursor_events", STREAM, false),
     ("from", SUBSCRIPTIONS, false),
     ("live", STREAM, false),
     ("limit", LIST, false),

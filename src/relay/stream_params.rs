@@ -87,7 +87,6 @@ pub(crate) fn parse_subscription(
         asked.push(ResumePosition { session: Arc::clone(session), position: None });
     }
 
-    let cursor_events = parameter("cursor_events").is_some_and(|value| value != "0");
     let warnings = QueryWarnings::for_query(target, ReadRoute::Stream);
     Ok(SubscriptionSpec {
         filter,
@@ -96,7 +95,6 @@ pub(crate) fn parse_subscription(
         live,
         id: None,
         ignores_last_event_id,
-        cursor_events,
         warnings,
         read_limit: principal.map(Principal::read_limit),
         is_anonymous: principal.is_some_and(Principal::is_anonymous),

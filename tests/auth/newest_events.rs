@@ -28,8 +28,7 @@ pub enum Viewer {
 impl Viewer {
     pub fn on_stream(server: &AuthRelay, token: &str, filter: &Value, cursor: &str) -> Self {
         let filter = filter.to_string();
-        let request =
-            path_with_query("GET /stream", &[("filter", &filter), ("cursor", cursor), ("cursor_events", "1")]);
+        let request = path_with_query("GET /stream", &[("filter", &filter), ("cursor", cursor)]);
         let mut http = server.send_request(token, &request, &[], "");
         assert_eq!(http.read_response_head().status, 200);
         Self::Stream(http, VecDeque::new())
@@ -302,7 +301,7 @@ fn a_reconnect_resumes_from_its_last_event_id_and_live_0_ends_with_a_cursor() {
     let server = start_relay(&[]);
     server.publish(&numbered_events("s", 0..5));
     let read = |fields: &[(&str, &str)]| {
-        let query = [("filter", r#"{"session":"s"}"#), ("cursor", "last-2"), ("cursor_events", "1"), ("live", "0")];
+        let query = [("filter", r#"{"session":"s"}"#), ("cursor", "last-2"), ("live", "0")];
         let mut http = server.send_request(MAIN_TOKEN, &path_with_query("GET /stream", &query), fields, "");
         assert_eq!(http.read_response_head().status, 200);
         let body = String::from_utf8(std::iter::from_fn(|| http.read_chunk()).flatten().collect()).unwrap();

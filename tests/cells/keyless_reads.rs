@@ -89,7 +89,7 @@ impl West {
 
     /// Returns the [summaries](summarize) of a replay without live events, sorted and without repetitions.
     fn replay(&self, token: &str, parameters: Parameters<'_>) -> Vec<String> {
-        let target = path_with_query("/stream", &[parameters, &[("live", "0"), ("cursor_events", "1")]].concat());
+        let target = path_with_query("/stream", &[parameters, &[("live", "0")]].concat());
         let (stream, _) = Sse::from_pending_response(self.send(token, "GET", &target, ""));
         let mut summaries = Vec::from_iter(summarize_stream(stream));
         summaries.sort();
@@ -252,7 +252,7 @@ fn a_destination_shows_a_copy_only_after_the_key_is_assigned_and_then_notifies_c
     for outcome in ["west", "east"] {
         let west = West::start("east", &[("AEP_HISTORY", "on")]);
         let mut plain = summarize_stream(Sse::open(&west.relay, "/stream"));
-        let mut with_cursor = summarize_stream(Sse::open(&west.relay, "/stream?cursor=now&cursor_events=1"));
+        let mut with_cursor = summarize_stream(Sse::open(&west.relay, "/stream?cursor=now"));
         let mut ws = Ws::connect_consumer(&west.relay, "{}");
         west.place(&[ARRIVING]);
         let (mut mover, _) = Sse::from_pending_response(west.send(MOVER, "GET", "/stream?prefix=acme/", ""));
@@ -295,8 +295,7 @@ fn a_running_replay_stops_sending_a_key_that_leaves_and_reports_the_gap() {
     let count = 300;
     (0..count).for_each(|seq| west.relay.publish(&[event("acme/s", seq).data(&data).build()]));
 
-    let mut stream =
-        summarize_stream(Sse::open_with_small_buffer(&west.relay, &[("cursor", &cursor), ("cursor_events", "1")]));
+    let mut stream = summarize_stream(Sse::open_with_small_buffer(&west.relay, &[("cursor", &cursor)]));
     read_until("acme/s", &mut stream);
     west.place(&[LEAVING, "east"]);
 
@@ -313,7 +312,7 @@ fn a_relay_withholds_the_live_events_that_a_peer_with_another_map_accepts() {
     let nats = crate::nats::Nats::start();
     let [current, outdated] = ["east", "west"].map(|owner| West::start(owner, &[("AEP_CLUSTER_URL", &nats.url())]));
     let mut plain = summarize_stream(Sse::open(&current.relay, "/stream"));
-    let mut with_cursor = summarize_stream(Sse::open(&current.relay, "/stream?cursor=now&cursor_events=1"));
+    let mut with_cursor = summarize_stream(Sse::open(&current.relay, "/stream?cursor=now"));
 
     outdated.relay.publish(&numbered_events("acme/s", 0..3));
     assert_eq!(read_until("gap", &mut with_cursor), [""; 0]);

@@ -267,7 +267,7 @@ pub fn current_cursor(relay: &Relay) -> String {
 
 /// Returns the gap notices and the number of events of a resume.
 pub fn resume(relay: &Relay, prefix: &str, cursor: &str) -> (Vec<String>, usize) {
-    let query = [("prefix", prefix), ("cursor", cursor), ("cursor_events", "1"), ("live", "0")];
+    let query = [("prefix", prefix), ("cursor", cursor), ("live", "0")];
     let text = relay.get(&path_with_query("/stream", &query)).text();
     let reasons = text.split("event: gap\ndata: ").skip(1).map(|rest| rest.lines().next().unwrap().to_owned());
     (reasons.collect(), text.matches(r#"data: {"aep""#).count())

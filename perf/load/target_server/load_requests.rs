@@ -256,6 +256,7 @@ impl Subscription<'_> {
             ("filter", filter.cloned()),
             ("from", self.positions_json(marker)),
             ("cursor", cursor),
+            // A 0.11.0 relay needs `cursor_events` to send cursor notices with data. Later relays ignore it.
             ("cursor_events", self.cursor.is_some().then(|| "1".to_owned())),
             ("capture", capture),
         ];

@@ -64,8 +64,6 @@ pub(crate) struct Consumer {
     ended: bool,
     /// Whether it has had a cursor subscription. On SSE, its notices are then named events instead of comments.
     uses_cursors: bool,
-    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
-    wants_cursor_events: bool,
     /// Whether a cursor was held back because the consumer was too slow.
     missed_cursor: bool,
     /// Whether its `closing` frame lists the positions that it was sent.
@@ -93,7 +91,6 @@ impl Consumer {
             has_dropped_events: false,
             ended,
             uses_cursors: false,
-            wants_cursor_events: false,
             missed_cursor: false,
             logs_positions: binding == Binding::WebSocket,
             positions: None,
@@ -119,23 +116,8 @@ impl Consumer {
         self.uses_cursors
     }
 
-    pub(crate) fn enable_cursors(&mut self, as_events: bool) {
+    pub(crate) fn enable_cursors(&mut self) {
         self.uses_cursors = true;
-        self.wants_cursor_events = as_events;
-    }
-
-    pub(crate) fn wants_cursor_events(&self) -> bool {
-        self.wants_cursor_events
-    }
-
-    /// Appends a cursor on its own for this consumer. See [`cursor::append_cursor_message`] for the arguments.
-    pub(crate) fn append_cursor_message(&self, out: &mut Vec<u8>, sub: &str, text: &[u8], ends_replay: bool) {
-        match self.binding {
-            Binding::Stream(framing) if self.wants_cursor_events => {
-                cursor::append_named_sse_cursor_event(out, framing, text, ends_replay);
-            }
-            binding => cursor::append_cursor_message(out, binding, sub, text, ends_replay),
-        }
     }
 
     /// Queues a cursor message. A cursor must not overtake a `dropped` notice and must not cause a disconnection, so a

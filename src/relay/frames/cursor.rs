@@ -34,33 +34,19 @@ pub(crate) fn append_sse_event(out: &mut Vec<u8>, framing: StreamFraming, cursor
     }
 }
 
-/// Appends a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
+/// Appends a `cursor` notice. `sub` is the JSON text of a subscription's id, or empty if the notice is for all live
 /// subscriptions of a connection. `ends_replay` adds the marker that live events follow.
 ///
-/// On SSE, this is the form without `cursor_events=1`: a message with only an `id`. Firefox and several libraries
-/// ignore it, so they lose events if they are disconnected before their first one.
+/// On SSE, the notice repeats its id as data, because Firefox and several libraries ignore an id without data.
 pub(crate) fn append_cursor_message(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
-    if binding == Binding::WebSocket {
+    let end: &[u8] = if ends_replay { b"\",\"live\":true}" } else { b"\"}" };
+    let parts: [&[u8]; 6] = if binding == Binding::WebSocket {
         let sub_name: &[u8] = if sub.is_empty() { b"" } else { b",\"sub\":" };
-        let end: &[u8] = if ends_replay { b"\",\"live\":true}" } else { b"\"}" };
-        let parts: [&[u8]; 6] = [b"{\"type\":\"cursor\"", sub_name, sub.as_bytes(), b",\"cursor\":\"", cursor, end];
-        append_framed_message(out, binding, &parts);
+        [b"{\"type\":\"cursor\"", sub_name, sub.as_bytes(), b",\"cursor\":\"", cursor, end]
     } else {
-        let end: &[u8] = if ends_replay { b"\n: live\n\n" } else { b"\n\n" };
-        append_framed_message(out, binding, &[b"id: ", cursor, end]);
-    }
-}
-
-/// Appends a cursor as a named SSE event, for clients that ignore the id of a message without data.
-pub(crate) fn append_named_sse_cursor_event(
-    out: &mut Vec<u8>,
-    framing: StreamFraming,
-    cursor: &[u8],
-    ends_replay: bool,
-) {
-    let end: &[u8] = if ends_replay { b"\",\"live\":true}\n\n" } else { b"\"}\n\n" };
-    let parts: [&[u8]; 5] = [b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end];
-    append_framed_message(out, Binding::Stream(framing), &parts);
+        [b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end, b"\n\n"]
+    };
+    append_framed_message(out, binding, &parts);
 }
 
 /// Appends the message that consists of `parts`, with the binding's framing.

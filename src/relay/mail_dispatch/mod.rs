@@ -270,9 +270,10 @@ impl Relay {
                 None => {
                     let interval = self.shared.limits.heartbeat_interval;
                     let consumer = self.fanout.subscriptions().consumer(conn);
-                    // Some libraries report an empty event for a comment that a blank line follows.
-                    let is_bare = consumer.is_some_and(|consumer| consumer.wants_cursor_events());
-                    let heartbeat: &[u8] = if is_bare { b": ping\n" } else { b": ping\n\n" };
+                    let uses_cursors = consumer.is_some_and(|consumer| consumer.uses_cursors());
+                    // Some libraries report an empty event for a comment that a blank line follows. A stream without
+                    // cursors has that line only to match the reference relay.
+                    let heartbeat: &[u8] = if uses_cursors { b": ping\n" } else { b": ping\n\n" };
                     out.open_event_stream(conn, sse_response_start(ACTIVITY.group, heartbeat, interval));
                 }
             }

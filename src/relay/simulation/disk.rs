@@ -110,7 +110,7 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
 
     let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish_request(event(seq).into()))).collect();
     run(&mut machine);
-    let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now&cursor_events=1", ""));
+    let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now", ""));
     run(&mut machine);
 
     let received = |machine: &mut SimEngine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());

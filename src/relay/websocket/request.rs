@@ -129,7 +129,6 @@ impl RequestContext<'_> {
             live: true,
             id: Some(id.into()),
             ignores_last_event_id: false,
-            cursor_events: false,
             warnings: QueryWarnings::for_subscribe_frame(object, level.as_deref()),
             read_limit: self.principal.map(Principal::read_limit),
             is_anonymous: self.principal.is_some_and(Principal::is_anonymous),

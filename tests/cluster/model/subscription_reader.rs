@@ -48,7 +48,6 @@ impl SubscriptionReader {
         let connection = match subscription.transport {
             Transport::Socket => open_socket(relay, &bearer, &members),
             transport => {
-                members.push(("cursor_events", json!(1)));
                 members.extend((!is_live).then(|| ("live", json!(0))));
                 open_stream(relay, &bearer, &members, transport == Transport::Gzip)
             }

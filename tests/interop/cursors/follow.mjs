@@ -8,7 +8,7 @@ const { EventSource } = createRequire(import.meta.url)("eventsource");
 let cursor = "now";
 
 function connect() {
-  const stream = new EventSource(`${process.argv[2]}/stream?cursor=${cursor}&cursor_events=1`);
+  const stream = new EventSource(`${process.argv[2]}/stream?cursor=${cursor}`);
   stream.addEventListener("cursor", (message) => {
     cursor = message.lastEventId;
     if (JSON.parse(message.data).live) console.log("live");

@@ -38,7 +38,7 @@ def with_httpx_sse(url: str) -> Messages:
 
 def main(library: str, relay: str) -> None:
     follow = with_httpx_sse if library == "httpx-sse" else with_launchdarkly
-    for name, text in follow(f"{relay}/stream?cursor=now&cursor_events=1"):
+    for name, text in follow(f"{relay}/stream?cursor=now"):
         # This fails on a message without data.
         data = json.loads(text)
         if name == "message":

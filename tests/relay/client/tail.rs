@@ -41,6 +41,7 @@ fn run_tail_for_lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
     expect_stdout(&output, 0).lines().map(str::to_owned).collect()
 }
 
+/// A 0.11.0 relay sends its cursors as events only if the request has `cursor_events=1`.
 #[test]
 fn tail_asks_for_cursor_events_and_prints_the_event_that_follows_a_heartbeat() {
     let relay = Relay::start(|options| _ = options.env("AEP_HEARTBEAT", 1));

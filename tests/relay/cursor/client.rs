@@ -43,7 +43,6 @@ impl CursorStream {
         let authorization = relay.authorization_header();
         let mut fields = fields.to_vec();
         fields.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
-        let parameters = &[parameters, &[("cursor_events", "1")]].concat();
         let mut http = Http::connect(relay);
         http.send(request_bytes("GET", &path_with_query("/stream", parameters), &fields, b""));
         Self::from_pending_response(http)
@@ -77,7 +76,7 @@ impl CursorStream {
     #[track_caller]
     pub fn next_message(&mut self) -> Option<CursorMessage> {
         let mut chunk = self.http.read_chunk()?;
-        while chunk == b": ping\n" || chunk == b": ping\n\n" {
+        while chunk == b": ping\n" {
             chunk = self.http.read_chunk()?;
         }
         let text = String::from_utf8(chunk).unwrap();
@@ -91,8 +90,6 @@ impl CursorStream {
         lines.retain(|line| !line.starts_with("retry: "));
         let field = |line: &str, name| line.strip_prefix(name).unwrap_or_else(|| panic!("{text:?}")).to_owned();
         Some(match lines[..] {
-            [] => CursorMessage::Cursor,
-            [": live"] => CursorMessage::Live,
             ["event: cursor", data] => {
                 let notice: Value = field(data, "data: ").parse().unwrap();
                 let id = id.expect("a cursor notice has an id");

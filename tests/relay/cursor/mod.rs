@@ -259,10 +259,10 @@ fn a_draining_relay_tells_a_cursor_stream_to_retry_with_status_200() {
 }
 
 #[test]
-fn with_cursor_events_every_id_comes_with_data_and_no_message_is_empty() {
+fn every_id_comes_with_data_and_no_message_is_empty() {
     let relay = start_relay(&[("AEP_HEARTBEAT", "1")]);
     let mut http = Http::connect(&relay);
-    let parameters = [("cursor", "now"), ("cursor_events", "1"), ("filter", r#"{"session":"s"}"#)];
+    let parameters = [("cursor", "now"), ("filter", r#"{"session":"s"}"#)];
     http.send(request_bytes("GET", &path_with_query("/stream", &parameters), &[], b""));
     assert_eq!(http.read_response_head().status, 200);
     let mut next = || String::from_utf8(http.read_chunk().unwrap()).unwrap();
@@ -281,6 +281,28 @@ fn with_cursor_events_every_id_comes_with_data_and_no_message_is_empty() {
         let message = next();
         message != ": ping\n" && expect_cursor(&message, "") != opening
     });
+}
+
+#[test]
+fn cursor_events_changes_no_stream_and_causes_no_warning() {
+    let relay = start_relay(&[("AEP_CORES", "1")]);
+    relay.publish(&events_for_sessions(&["s"], 0..2));
+    let replay = |query: &str| {
+        let mut stream = Sse::open(&relay, &format!("/stream?live=0&{query}"));
+        String::from_utf8(std::iter::from_fn(|| stream.read_chunk()).flatten().collect()).unwrap()
+    };
+
+    for (start, has_cursors) in [("cursor=start", true), ("from=all", false)] {
+        let expected = replay(start);
+        assert_eq!(expected.contains("\nevent: cursor\n"), has_cursors, "{expected}");
+        for value in ["1", "0", "other"] {
+            assert_eq!(replay(&format!("{start}&cursor_events={value}")), expected);
+        }
+    }
+
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "dashboard");
+    ws.send_text(r#"{"type":"subscribe","id":"all","cursor":"now","cursor_events":1}"#);
+    assert_eq!(ws.read_json(), json!({"type": "subscribed", "id": "all"}));
 }
 
 #[test]

@@ -104,10 +104,8 @@ fn an_events_cursor_resumes_exactly_with_any_filter_also_after_a_restart_with_ot
 #[test]
 fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
     let relay = start_relay(&[("AEP_CORES", "2")]);
-    let request = format!(
-        "GET {} HTTP/1.0\r\n\r\n",
-        path_with_query("/stream", &[("cursor", "now"), ("cursor_events", "1"), ("filter", FILTER)])
-    );
+    let request =
+        format!("GET {} HTTP/1.0\r\n\r\n", path_with_query("/stream", &[("cursor", "now"), ("filter", FILTER)]));
     let open_unchunked = || {
         let mut http = Http::connect(&relay);
         http.send(&request);

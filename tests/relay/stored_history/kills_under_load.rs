@@ -88,7 +88,7 @@ struct ResumingConsumer {
 impl ResumingConsumer {
     /// Reads until the stream ends or fails. As in `EventSource`, a message counts once it is complete.
     fn read_until_stream_ends(&mut self, address: SocketAddr, live: bool) -> io::Result<()> {
-        let target = format!("GET /stream?cursor={}&cursor_events=1&live={}", self.cursor, u8::from(live));
+        let target = format!("GET /stream?cursor={}&live={}", self.cursor, u8::from(live));
         let mut fields = HashMap::new();
         for line in BufReader::new(send_request(address, &target, "")?).lines() {
             let line = line?;

@@ -112,25 +112,26 @@ impl Consumers {
         let scope = self.cursor_scope(conn);
         if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             self.cursor_frame.clear();
-            consumer.append_cursor_message(&mut self.cursor_frame, "", self.cursor.text(scope), false);
+            let binding = consumer.transport_binding();
+            cursor::append_cursor_message(&mut self.cursor_frame, binding, "", self.cursor.text(scope), false);
             consumer.push_or_defer_cursor(out, &self.cursor_frame);
         }
     }
 
     /// Queues the cursor that a subscription begins with, or one of its replay.
     pub(crate) fn send_subscription_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: &[u8]) {
-        self.send_replay_notice(out, sub, |consumer, id| cursor_message(consumer, id, text, false));
+        self.send_replay_notice(out, sub, |binding, id| cursor_message(binding, id, text, false));
     }
 
     /// Tells a cursor subscription that live events follow.
     fn send_replay_complete_marker(&mut self, out: &mut dyn Outbox, sub: SubRef, scope: CursorScope) {
         let text = self.cursor.text(scope).to_vec();
-        self.send_replay_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, true));
+        self.send_replay_notice(out, sub, |binding, id| cursor_message(binding, id, &text, true));
     }
 
     pub(crate) fn send_gap_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
         self.metrics.replay_exhausted.increment();
-        self.send_replay_notice(out, sub, |consumer, id| cursor::encode_gap(consumer.transport_binding(), id, reason));
+        self.send_replay_notice(out, sub, |binding, id| cursor::encode_gap(binding, id, reason));
     }
 
     /// Starts the replay of a registered cursor subscription, with its first cursor and the gap that the owners found.
@@ -183,12 +184,7 @@ impl Consumers {
     }
 
     /// Queues a message of a subscription's replay. Like a page, it may exceed the queue's limit.
-    fn send_replay_notice(
-        &mut self,
-        out: &mut dyn Outbox,
-        sub: SubRef,
-        encode: impl FnOnce(&Consumer, &str) -> Vec<u8>,
-    ) {
+    fn send_replay_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, encode: impl FnOnce(Binding, &str) -> Vec<u8>) {
         let Some((conn, id)) = self.subscriptions.get(sub).map(|sub| (sub.conn(), sub.id().cloned())) else { return };
         let Some(consumer) = self.subscriptions.consumer_mut(conn).filter(|consumer| !consumer.has_ended()) else {
             return;
@@ -196,14 +192,14 @@ impl Consumers {
         if consumer.has_unreported_drops() {
             consumer.push_dropped_notice(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
-        let frame = encode(consumer, id.as_deref().unwrap_or_default());
+        let frame = encode(consumer.transport_binding(), id.as_deref().unwrap_or_default());
         consumer.advance_position_log_offset(frames::message::length_as_u32(&frame));
         consumer.push_replay_frames(out, &frame);
     }
 }
 
-fn cursor_message(consumer: &Consumer, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
+fn cursor_message(binding: Binding, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
     let mut message = Vec::new();
-    consumer.append_cursor_message(&mut message, sub, text, ends_replay);
+    cursor::append_cursor_message(&mut message, binding, sub, text, ends_replay);
     message
 }

@@ -138,7 +138,7 @@ impl Consumers {
 
         let cursors = spec.uses_cursors().then(|| CursorScope::for_owners(watched, cores));
         if cursors.is_some() {
-            self.subscriptions.consumer_mut(conn)?.enable_cursors(spec.cursor_events);
+            self.subscriptions.consumer_mut(conn)?.enable_cursors();
             self.cursor_subscriptions += 1;
         }
 

@@ -24,8 +24,6 @@ pub(crate) struct SubscriptionSpec {
     pub(crate) id: Option<Arc<str>>,
     /// Whether the request had a `Last-Event-ID` header that could not be used.
     pub(crate) ignores_last_event_id: bool,
-    /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
-    pub(crate) cursor_events: bool,
     pub(crate) warnings: QueryWarnings,
     /// The rates that limit the replay. `None` for a client without a principal.
     pub(crate) read_limit: Option<ReadLimit>,

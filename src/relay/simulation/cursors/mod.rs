@@ -139,8 +139,7 @@ impl CursorConsumer {
     fn on_chunk(&mut self, chunk: &[u8], published: &[PublishedCursorEvent]) {
         let text = std::str::from_utf8(chunk).unwrap();
         let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
-        self.is_live |=
-            field(": ") == Some("live") || field("data: ").is_some_and(|data| data.ends_with("\"live\":true}"));
+        self.is_live |= field("data: ").is_some_and(|data| data.ends_with("\"live\":true}"));
         match (field("event: "), field("data: ")) {
             (Some(name), _) => self.on_notice(name, published),
             (None, Some(data)) => self.on_event(data, published),
@@ -286,7 +285,7 @@ impl CursorWorld {
             self.machine.socket(at).unwrap().inbox.extend([hello.into(), subscribe.into()]);
             at
         } else {
-            let line = format!("GET /stream?cursor=now&cursor_events={}&filter={}", index % 2, percent_encode(filter));
+            let line = format!("GET /stream?cursor=now&filter={}", percent_encode(filter));
             self.machine.connect(core, SimRequest::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
         };
         self.machine.socket(at).unwrap().window = self.random.pick_one(&[300, 1500, usize::MAX]);

@@ -71,7 +71,7 @@ impl Transcript {
             let word = abbreviate(name, &serde_json::from_str(data).unwrap());
             return if cursor.is_some() && name != "cursor" { word + "+cursor" } else { word };
         }
-        let word = field(": ").unwrap_or("cursor").replace(' ', ":");
+        let word = field(": ").unwrap().replace(' ', ":");
         if field("retry: ").is_some() { word + "+retry" } else { word }
     }
 }

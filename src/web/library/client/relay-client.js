@@ -401,6 +401,7 @@ export class RelayClient {
     const { capture } = this.#selection;
     const url = this.#connector.address("stream", {
       cursor: this.cursor,
+      // A 0.11.0 relay needs `cursor_events` to send cursor notices with data. Later relays ignore it.
       cursor_events: 1,
       ...selectionParameters(this.#selection),
     });
