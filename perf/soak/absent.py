@@ -53,8 +53,7 @@ def subscribe(client: Client, selection: Json, index: int) -> ssl.SSLSocket:
         headers |= {"Accept-Encoding": "gzip", "Sec-WebSocket-Extensions": "permessage-deflate"}
     subscription = {"filter": selection} | ({"cursor": "now"} if index % 7 == 0 else {})
     if index % 3:
-        sse_format = {"cursor_events": "1"} if "cursor" in subscription else {}
-        stream.sendall(request_head("GET", target("/stream", **subscription, **sse_format), headers))
+        stream.sendall(request_head("GET", target("/stream", **subscription), headers))
         expect(read_until(stream, b"\r\n\r\n")[:12], b"HTTP/1.1 200", "the response to an absent consumer")
         return stream
     upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
