@@ -124,7 +124,7 @@ impl CursorIssuerTable {
         self.has_changed = true;
     }
 
-    /// Notes a relay's tag, which replaces its earlier one. Relays of earlier versions have none.
+    /// Notes a relay's tag, which replaces its earlier one. The stored notes of early releases have none.
     fn set_relay_tag(&mut self, instance: u64, tag: Option<u16>, (first_sequence, time_ms): (u64, u64)) {
         let is_new = |tag: &u16| self.issuers.get(&instance).is_none_or(|known| known.tag != *tag);
         let Some(tag) = tag.filter(is_new) else { return };

@@ -15,7 +15,7 @@
 //! Replays and lists are held back during the wait, and a starting relay is not ready. A running relay's live consumers
 //! go on, and are disconnected if the records turn out unvouched.
 //!
-//! The result depends only on the records read, and needs none that earlier versions do not write.
+//! The result depends only on the records read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

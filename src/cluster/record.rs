@@ -127,7 +127,7 @@ pub(super) enum ClusterNote {
         /// The tag of the writer's cursors.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tag: Option<u16>,
-        /// The stream id in the writer's cursors, or 0 if it has none yet. Relays before 0.6.0 omit this member.
+        /// The stream id in the writer's cursors, or 0 if it has none yet. Records from before 0.6.0 lack it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stream: Option<u64>,
         /// Set if the stream has lost records that the writer had read. The last one was stored at this time.
@@ -142,14 +142,13 @@ pub(super) enum ClusterNote {
         tag: Option<u16>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stream: Option<u64>,
-        /// Connections, each with its relay, that must be checked for life. Older relays ignore this member, whereas
-        /// they would count a note of a new kind as invalid.
+        /// Connections, each with its relay, that must be checked for life.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         probe: Vec<(u64, ConnKey)>,
-        /// The new connection that is the reason for `probe`, if any. Older relays ignore this member too.
+        /// The new connection that is the reason for `probe`, if any.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         connected: Option<ClientTag>,
-        /// A connection that has closed, and so no longer waits for claims. Older relays ignore this member too.
+        /// A connection that has closed, and so no longer waits for claims.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         disconnected: Option<ClientTag>,
         /// The writer's cell map, if it has one. Relays up to 0.11.0 omit and ignore this member.
@@ -159,8 +158,8 @@ pub(super) enum ClusterNote {
     /// The writer has repeated all its claims since the record with this sequence number.
     Announced {
         after: u64,
-        /// Describes who asks the writer's next question on this topic. `after` is then 0, so that older
-        /// relays ignore the note, whereas they would count a note of a new kind as invalid.
+        /// Describes who asks the writer's next question on this topic. `after` is then 0, so that the note
+        /// announces no claims.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         asker: Option<QuestionOrigin>,
     },

@@ -135,6 +135,21 @@ fn limit_0_gives_the_last_position_of_a_held_or_evicted_session() {
     }
 }
 
+/// Without a cell map, a 0.11.0 relay in the same cluster gives out tokens that lack the hash.
+#[test]
+fn a_page_token_continues_at_the_same_event_with_or_without_its_hash() {
+    let relay = start_relay(&[]);
+    let sent: Vec<String> = (0..4).map(|seq| event("s", seq).build()).collect();
+    relay.publish(&sent);
+    let first = relay.get("/history?session=s&limit=2").json();
+    let token = first["next"].as_str().unwrap();
+
+    for before in [token, token.split_once('.').unwrap().0] {
+        let page = relay.get(&format!("/history?session=s&limit=2&before={before}")).json();
+        assert_eq!(json!(member_of_each_list_item(&page, "events", "seq")), json!([0, 1]), "{before}");
+    }
+}
+
 #[test]
 fn invalid_parameters_get_400() {
     let relay = start_relay(&[]);

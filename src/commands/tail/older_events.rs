@@ -109,7 +109,7 @@ fn find_session_without_beginning(subscription: &TailSubscription<'_>) -> Result
     let mut unlisted = subscription.sessions_named_in_filter().unwrap_or_default();
     for first in listed_sessions(page).filter_map(|entry| entry.member("first")) {
         let first = EventAttributes::read(first.text);
-        if first.session.starts_with(subscription.prefix) && first.position.is_some_and(|position| position.seq > 1) {
+        if first.position.is_some_and(|position| position.seq > 1) {
             return Ok(Some(first.session.into_owned()));
         }
         unlisted.retain(|name| *name != first.session);
