@@ -10,7 +10,8 @@ use crate::protocol::conn_map::ConnMap;
 use crate::relay::command_access::{WATCH_ONLY, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
-use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
+use crate::relay::ingest::admission::CommandPolicy;
+use crate::relay::ingest::command_post::CommandPost;
 use crate::relay::mail::{Command, OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::shared::Shared;
 
@@ -37,7 +38,7 @@ impl ClientCommands {
         } else if is_foreign {
             self.policies.insert(conn, CommandPolicy::ForeignOrigin);
         } else {
-            self.policies.insert(conn, CommandPolicy::Enabled(ConnName(out.core(), conn)));
+            self.policies.insert(conn, CommandPolicy::Enabled);
         }
     }
 

@@ -7,7 +7,7 @@ use crate::engine::service::{ClientReport, ConnId, ConnName};
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
-use crate::relay::filter::grant_refusal::{command_refusal_detail, publish_refusal_detail};
+use crate::relay::filter::grant_refusal::command_refusal_detail;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::shared::Shared;
 
@@ -22,28 +22,6 @@ pub(super) fn check_command_grant(event: &Event<'_>, principal: Option<&Principa
         Some(grants) if !grants.command.allows_event(event) => Err(command_refusal_detail(grants, event)),
         _ => Ok(()),
     }
-}
-
-/// Checks that a principal may publish an event, and logs a refused dismissal. The error is the refusal's detail.
-///
-/// The caller logs an allowed dismissal, because it may still refuse the POST or handle the message again.
-#[inline]
-pub(super) fn check_publish_grant(
-    shared: &Shared,
-    conn: ConnName,
-    client_of: ClientLookup<'_>,
-    event: &Event<'_>,
-    principal: &Principal,
-) -> Result<(), String> {
-    let grants = ActivityGrants::for_principal(principal);
-    if grants.may_publish(event) {
-        return Ok(());
-    }
-
-    if event.is_dismissal() {
-        log_command(shared, conn, client_of, event, Some(principal), false);
-    }
-    Err(publish_refusal_detail(grants, event))
 }
 
 /// Logs who sent a command or a dismissal. Allowed ones have their own log rate limit, which other lines cannot use up.

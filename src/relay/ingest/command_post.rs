@@ -10,54 +10,14 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::engine::service::{ConnName, Response};
+use crate::engine::service::Response;
 use crate::limits::RECEIVE_BYTES_FREE;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::command_access::{ClientLookup, check_command_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
 use crate::relay::mail::{ByteCharge, SharedByteCount};
-use crate::relay::shared::Shared;
 use crate::wire::http1::response_value::json_response;
-
-const DISABLED: &str = "commands by POST are disabled; send them over the WebSocket at /socket, or set \
-                        AEP_POST_COMMANDS=on on the relay";
-const FOREIGN: &str = "a page of another origin may not send commands with an Authorization header, which a proxy may \
-                       have added; send the token only in the access_token parameter, or add the origin to AEP_ORIGINS";
-
-/// Whether a POST may carry commands, as far as its headers and the settings decide.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) enum CommandPolicy {
-    #[default]
-    Disabled,
-    ForeignOrigin,
-    Enabled(ConnName),
-    /// The commands were delivered in another cell. They are stored like other events, and reach no agent.
-    Copied,
-}
-
-impl CommandPolicy {
-    /// Fails if the POST may not carry this command. An allowed command is logged later, when it is sent.
-    #[cold]
-    pub(super) fn check(
-        self,
-        shared: &Shared,
-        client_of: ClientLookup<'_>,
-        command: &Event<'_>,
-        principal: Option<&Principal>,
-    ) -> Result<(), Refusal<ErrorCode>> {
-        match self {
-            Self::Copied => Ok(()),
-            Self::Disabled => Err(Refusal::new(ErrorCode::ControlRequiresDuplex, DISABLED)),
-            Self::ForeignOrigin => Err(Refusal::new(ErrorCode::NotGranted, FOREIGN)),
-            Self::Enabled(conn) => check_command_grant(command, principal).map_err(|detail| {
-                log_command(shared, conn, client_of, command, principal, false);
-                Refusal::new(ErrorCode::NotGranted, detail)
-            }),
-        }
-    }
-}
 
 #[derive(Debug, Default, Serialize)]
 struct ResponseBody {

@@ -2,7 +2,7 @@
 //!
 //! A POST is validated and answered as a whole:
 //!
-//! 1. As a [`ParsingPost`], its lines are counted and then parsed (`parsing.rs`).
+//! 1. As a [`ParsingPost`], its lines are counted, parsed (`parsing.rs`) and admitted (`admission.rs`).
 //! 2. As a [`ValidatedPost`], its batches are sent to the owners, also round-robin, as backpressure allows.
 //! 3. As an [`UnacknowledgedPost`], it waits for every batch to be acknowledged (`acknowledgements.rs`). Each POST
 //!    counts its own batches, because no session is evicted for it before the last one is buffered.
@@ -18,6 +18,7 @@
 //! connection closes.
 
 mod acknowledgements;
+pub(super) mod admission;
 pub(crate) mod allowance;
 pub(crate) mod backpressure;
 mod batches;
@@ -49,7 +50,8 @@ use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 
 pub(in crate::relay) use acknowledgements::{accepted_response, store_failed_response};
-pub(in crate::relay) use parsing::{PARSE_BYTES_PER_ITERATION, PostParseOutcome, event_too_large_refusal};
+pub(in crate::relay) use admission::event_too_large_refusal;
+pub(in crate::relay) use parsing::{PARSE_BYTES_PER_ITERATION, PostParseOutcome};
 
 /// Maximum send attempts per event loop iteration. Each offers one POST's next batch for every owner.
 const OFFERS_PER_ITERATION: usize = 1024;
@@ -304,12 +306,11 @@ fn may_wait_for_commit(shared: &Shared, event: &Event<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::service::ConnName;
     use crate::limits::Limits;
     use crate::protocol::body::BodyKind;
     use crate::relay::event::Parser;
     use crate::relay::event::testing::with_event_from_members;
-    use crate::relay::ingest::command_post::CommandPolicy;
+    use crate::relay::ingest::admission::CommandPolicy;
     use crate::relay::ingest::session_cap::DeferredReply;
 
     fn conn_id(slot: usize) -> ConnId {
@@ -418,9 +419,8 @@ mod tests {
     fn an_oversized_command_gets_413_only_if_commands_are_enabled() {
         let shared = Shared::new(Limits::default(), 1, true);
         let command = with_event_from_members(r#""type":"control.cancel","session":"a""#, |event| event.raw().to_vec());
-        let enabled = CommandPolicy::Enabled(ConnName(CoreId(0), conn_id(0)));
 
-        for (policy, status) in [(CommandPolicy::Disabled, 403), (enabled, 413)] {
+        for (policy, status) in [(CommandPolicy::Disabled, 403), (CommandPolicy::Enabled, 413)] {
             let mut ingest = Ingest::new(CoreId(0), 1);
             ingest.event_bytes_max = 10;
             ingest.begin_post(conn_id(0), BodyKind::Lines, command.clone(), None, policy);
@@ -442,8 +442,7 @@ mod tests {
         let command =
             with_event_from_members(r#""type":"control.cancel","session":"a""#, |event| [event.raw(), b"\n"].concat());
         let refusal_status = |ingest: &mut Ingest, count| {
-            let policy = CommandPolicy::Enabled(ConnName(CoreId(0), conn_id(0)));
-            ingest.begin_post(conn_id(0), BodyKind::Lines, command.repeat(count), None, policy);
+            ingest.begin_post(conn_id(0), BodyKind::Lines, command.repeat(count), None, CommandPolicy::Enabled);
 
             let mut parser = Parser::new(shared.fingerprinter.clone());
             let mut refused = Vec::new();

@@ -10,12 +10,12 @@ use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
-use crate::relay::cell_access;
-use crate::relay::command_access::{ClientLookup, check_command_grant, check_publish_grant, log_command};
+use crate::relay::command_access::{ClientLookup, log_command};
 use crate::relay::error::ErrorCode;
-use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
+use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser};
+use crate::relay::ingest::admission::{Admitted, CommandPolicy, Publisher, Transport, admit};
 use crate::relay::ingest::batches::BatchesByOwner;
-use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
+use crate::relay::ingest::command_post::CommandPost;
 use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 use crate::wire::json::{JsonError, JsonErrorKind};
@@ -252,48 +252,32 @@ impl ParsingPost {
             };
             on_line(line.len() + 1);
 
-            let is_copy = matches!(self.command_policy, CommandPolicy::Copied);
-            if let Ok(event) = &parsed {
-                let principal = self.principal.as_deref();
-                let at_line = |refusal| Refusal { line: Some(number), ..refusal };
-                cell_access::check_event(shared, event, principal, is_copy).map_err(at_line)?;
-                if event.scope() == Scope::Command {
-                    self.command_policy.check(shared, client_of, event, principal).map_err(at_line)?;
-                }
-            }
-
             match parsed {
-                Ok(event) if event.raw().len() > self.event_bytes_max => {
-                    return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
-                }
-                Ok(event) if event.scope() == Scope::Command && !is_copy => {
-                    let post = self.commands.get_or_insert_with(|| Box::new(CommandPost::new(self.principal.clone())));
-                    post.push(number, event);
-                }
                 Ok(event) => {
-                    // The main token's dismissals can have attributes that a scoped token could not give its own.
-                    let is_allowed_copy = is_copy
-                        && event.is_dismissal()
-                        && check_command_grant(&event, self.principal.as_deref()).is_ok();
-                    if let Some(principal) = &self.principal
-                        && !is_allowed_copy
-                        && let Err(detail) =
-                            check_publish_grant(shared, ConnName(self.core, self.conn), client_of, &event, principal)
-                    {
-                        return Err(Refusal { line: Some(number), ..Refusal::new(ErrorCode::NotGranted, detail) });
-                    }
+                    let principal = self.principal.as_deref();
+                    let transport = Transport::Post(self.command_policy);
+                    let publisher = Publisher { conn: ConnName(self.core, self.conn), principal, transport, client_of };
+                    match admit(shared, publisher, &event, self.event_bytes_max) {
+                        Ok(Admitted::Event) => {
+                            if event.is_dismissal() && shared.limits.logs_commands {
+                                self.dismissals.get_or_insert_default().push(event);
+                            }
 
-                    if event.is_dismissal() && shared.limits.logs_commands {
-                        self.dismissals.get_or_insert_default().push(event);
+                            let is_only =
+                                self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
+                            let is_copy = matches!(self.command_policy, CommandPolicy::Copied);
+                            let may_merge = is_only && !is_copy && line.len() < shared.budgets.large_bytes;
+                            if may_merge && merge(self.conn, event, principal) {
+                                return Ok(ParseProgress::Merged);
+                            }
+                            self.batches.push(shared, event, None, principal);
+                        }
+                        Ok(Admitted::Command) => {
+                            let new_post = || Box::new(CommandPost::new(self.principal.clone()));
+                            self.commands.get_or_insert_with(new_post).push(number, event);
+                        }
+                        Err(refusal) => return Err(Refusal { line: Some(number), ..refusal }),
                     }
-
-                    let publisher = self.principal.as_deref();
-                    let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
-                    let may_merge = is_only && !is_copy && line.len() < shared.budgets.large_bytes;
-                    if may_merge && merge(self.conn, event, publisher) {
-                        return Ok(ParseProgress::Merged);
-                    }
-                    self.batches.push(shared, event, None, publisher);
                 }
                 Err(EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. })) => {}
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
@@ -306,12 +290,6 @@ impl ParsingPost {
 
         Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
-}
-
-#[cold]
-pub(in crate::relay) fn event_too_large_refusal(bytes_max: usize) -> Refusal<ErrorCode> {
-    let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
-    Refusal::new(ErrorCode::EventTooLarge, detail)
 }
 
 /// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.

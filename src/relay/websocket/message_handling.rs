@@ -21,13 +21,13 @@ use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
 use crate::relay::cell_access;
-use crate::relay::command_access::{WATCH_ONLY, check_command_grant, check_publish_grant, log_command};
+use crate::relay::command_access::{WATCH_ONLY, check_command_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
-use crate::relay::event::{EventError, IncrementalParse, Scope};
+use crate::relay::event::{EventError, IncrementalParse};
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::{discovery, message, ping};
-use crate::relay::ingest::event_too_large_refusal;
+use crate::relay::ingest::admission::{Admitted, Publisher, Transport, admit};
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::shared::{MemoryAdmission, SUBSCRIPTION_MEMORY_FULL};
 use crate::relay::sibling_connections::SiblingTable;
@@ -109,47 +109,25 @@ impl Relay {
             None => self.parser.parse(text),
         };
 
-        if let Ok(event) = &parsed
-            && let Err(refusal) = cell_access::check_event(&self.shared, event, principal, false)
-        {
-            if refusal.code == ErrorCode::NotGranted {
-                self.metrics.rejected.increment(refusal.code.into());
-                let error = message::encode_event_error(Some(event.id()), refusal.code, &refusal.detail);
-                return self.reject_message(out.outbox(), conn, refusal.code, error);
+        let event = match parsed {
+            Ok(event) => event,
+            Err(EventError::Undotted) => {
+                return match self.handle_request(out, conn, text, principal) {
+                    Flow::Park => Flow::Park,
+                    Flow::Continue => self.park_if_awaiting_reply(conn),
+                };
             }
-            self.metrics.rejected.add(RejectionCode::WrongCell, u64::from(refusal.code == ErrorCode::WrongCell));
-            self.close_for_cell(out.outbox(), conn, &refusal);
-            return Flow::Continue;
-        }
-
-        match parsed {
-            Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
-                let Refusal { code, detail, .. } = event_too_large_refusal(self.ingest.event_bytes_max());
+            Err(error) => {
+                let (code, error) = invalid_event_error(&error, text, sliced.is_none());
                 self.metrics.rejected.increment(code.into());
-                let error = message::encode_event_error(Some(event.id()), code, &detail);
                 return self.reject_message(out.outbox(), conn, code, error);
             }
-            Ok(event) if event.scope() == Scope::Command => {
-                if self.flow.has_pending_replies(conn) {
-                    return self.hold_message_until_replies_sent(conn, text);
-                }
+        };
 
-                self.clients.pin_to_core(conn);
-                let mut batch = Batch::default();
-                batch.push(event);
-                self.handle_command(out.outbox(), conn, batch, principal);
-            }
-            Ok(event) => {
-                let client_of = |conn| out.out().client_report(conn);
-                if let Some(principal) = principal
-                    && let Err(detail) =
-                        check_publish_grant(&self.shared, ConnName(self.core, conn), &client_of, &event, principal)
-                {
-                    let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, &detail);
-                    self.metrics.rejected.increment(ErrorCode::NotGranted.into());
-                    return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
-                }
-
+        let (name, client_of) = (ConnName(self.core, conn), |conn| out.out().client_report(conn));
+        let publisher = Publisher { conn: name, principal, transport: Transport::WebSocket, client_of: &client_of };
+        match admit(&self.shared, publisher, &event, self.ingest.event_bytes_max()) {
+            Ok(Admitted::Event) => {
                 if self.clients.pin_to_core(conn) {
                     let home = event.session().map(|session| self.shared.owners.owner_and_short_key(session));
                     if self.affinity.move_to_owner_core(out.outbox(), conn, home, Some(text)) {
@@ -167,7 +145,7 @@ impl Relay {
                 // A moved or throttled event is handled again, so logging it any earlier would repeat the line.
                 if event.is_dismissal() {
                     let client_of = |conn| out.out().client_report(conn);
-                    log_command(&self.shared, ConnName(self.core, conn), &client_of, &event, principal, true);
+                    log_command(&self.shared, name, &client_of, &event, principal, true);
                 }
 
                 let claim = self.clients.record_published_event(conn, &event);
@@ -183,22 +161,50 @@ impl Relay {
                     return Flow::Park;
                 }
             }
-            Err(EventError::Undotted) => {
-                if self.handle_request(out, conn, text, principal) == Flow::Park {
-                    return Flow::Park;
+            Ok(Admitted::Command) => {
+                if self.flow.has_pending_replies(conn) {
+                    return self.hold_message_until_replies_sent(conn, text);
                 }
+
+                self.clients.pin_to_core(conn);
+                let mut batch = Batch::default();
+                batch.push(event);
+                self.handle_command(out.outbox(), conn, batch, principal);
             }
-            Err(error) => {
-                let (code, error) = invalid_event_error(&error, text, sliced.is_none());
-                self.metrics.rejected.increment(code.into());
-                return self.reject_message(out.outbox(), conn, code, error);
+            Err(refusal) => {
+                let error = message::encode_event_error(Some(event.id()), refusal.code, &refusal.detail);
+                return self.reject_event(out.outbox(), conn, &refusal, error);
             }
         }
+        self.park_if_awaiting_reply(conn)
+    }
 
+    #[inline]
+    fn park_if_awaiting_reply(&self, conn: ConnId) -> Flow {
         match self.clients.get(conn) {
             Some(client) if client.awaiting => Flow::Park,
             _ => Flow::Continue,
         }
+    }
+
+    /// Counts an event that was not admitted, and sends `error`. If the event's key is in another cell or is moving,
+    /// closes the connection instead, so that the client sends the event again after it reconnects.
+    #[cold]
+    fn reject_event(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        refusal: &Refusal<ErrorCode>,
+        error: Vec<u8>,
+    ) -> Flow {
+        if refusal.code != ErrorCode::KeyMoving {
+            self.metrics.rejected.increment(refusal.code.into());
+        }
+        if matches!(refusal.code, ErrorCode::WrongCell | ErrorCode::KeyMoving) {
+            self.close_for_cell(out, conn, refusal);
+            return Flow::Continue;
+        }
+        self.reject_message(out, conn, refusal.code, error)
     }
 
     #[inline(never)]
