@@ -12,7 +12,7 @@ use super::{Command as ParsedCommand, SERVE, value_warnings};
 use super::{TailFrom, client::RESPOND};
 #[cfg(feature = "client")]
 use crate::ops::config::Source;
-use crate::ops::config::{Flags, SettingRow, SettingScope, all_setting_rows};
+use crate::ops::config::{Flags, SettingRow, SettingScope, ValueType, all_setting_rows};
 
 /// The version, with the commit and target from `src/build.rs`.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
@@ -263,7 +263,7 @@ fn with_brief_help(parser: Command) -> Command {
 
 impl SettingRow {
     fn is_switch(&self) -> bool {
-        self.placeholder() == "ON|OFF"
+        self.value_type() == ValueType::Switch
     }
 
     /// Returns whether `word` is this setting's flag, alone or followed by `=` and a value.
@@ -274,24 +274,23 @@ impl SettingRow {
 
     /// Warns if a list is given as a repeated flag, which drops all but the last value.
     fn repeated_list_warning(&self, arguments: &[OsString]) -> Option<String> {
-        let is_list = matches!(self.placeholder(), "ORIGINS" | "HOSTS" | "NETWORKS") || self.flag == "cluster-url";
         let is_repeated = arguments.iter().filter(|word| self.matches_argument(word)).count() > 1;
-        (is_list && is_repeated)
+        (self.value_type().is_list() && is_repeated)
             .then(|| format!("--{} is repeated, and only the last one counts; separate a list with commas", self.flag))
     }
 
     fn to_argument(&self) -> Arg {
-        let takes_numbers = matches!(self.placeholder(), "COUNT" | "BYTES" | "SECONDS" | "PORT");
+        let value_type = self.value_type();
         let arg = Arg::new(self.flag);
         let arg = if self.is_switch() { arg.num_args(0..=1).default_missing_value("on") } else { arg };
         arg.long(self.flag)
             .global(true)
-            .value_name(self.placeholder())
+            .value_name(value_type.placeholder())
             .help(format!("{} [{}, {}]", self.help, self.variable_name(), self.default_text()))
             .help_heading(self.heading)
             // A negative number is refused later, with the same message as in a variable.
-            .allow_negative_numbers(takes_numbers)
-            .allow_hyphen_values(self.placeholder() == "ADDRESS")
+            .allow_negative_numbers(value_type.is_number())
+            .allow_hyphen_values(value_type == ValueType::Address)
     }
 
     /// Returns the flag as a subcommand's help describes it.

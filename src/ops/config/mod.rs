@@ -47,7 +47,7 @@ pub(crate) use settings_listing::ListedSetting;
 pub(crate) use table::cluster::ClusterSettings;
 #[cfg(feature = "client")]
 pub(crate) use table::example_file;
-pub(crate) use table::{SettingRow, all_setting_rows};
+pub(crate) use table::{SettingRow, ValueType, all_setting_rows};
 
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::{Limits, MemoryBudget};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::setting::value::{parse_bytes, parse_duration};
 use super::setting::{Setting, Settings, Source};
-use super::table::all_setting_rows;
+use super::table::{ValueType, all_setting_rows};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -20,10 +20,10 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
         let value = value.trim();
         let default_text = row.default_text();
         let default = default_text.strip_prefix("default ").unwrap_or_default();
-        let problem = match row.placeholder() {
-            "SECONDS" => duration_problem(value, parse_duration(default).ok().flatten().unwrap_or_default()),
-            "BYTES" if row.flag.ends_with("-rate") => byte_rate_problem(value),
-            "BYTES" => size_problem(value, parse_bytes(default).unwrap_or_default()),
+        let problem = match row.value_type() {
+            ValueType::Seconds => duration_problem(value, parse_duration(default).ok().flatten().unwrap_or_default()),
+            ValueType::BytesPerSecond => byte_rate_problem(value),
+            ValueType::Bytes => size_problem(value, parse_bytes(default).unwrap_or_default()),
             _ => None,
         };
         Some(format!("{name} is {}, {}", value.escape_debug(), problem?))

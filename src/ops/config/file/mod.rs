@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
-use super::table::{SettingRow, all_setting_rows};
+use super::table::{SettingRow, ValueType, all_setting_rows};
 use super::unknown_variables::closest_setting_name;
 use crate::base::invisible_characters::{InvisibleCharacter, with_invisible_character};
 use crate::ops::auth_settings::AuthSettings;
@@ -90,10 +90,10 @@ fn to_flag_value(row: &SettingRow, value: Spanned<DeValue<'_>>) -> Result<String
         DeValue::String(text) => text.into_owned(),
         DeValue::Integer(number) => number.to_string(),
         DeValue::Float(number) => number.to_string(),
-        DeValue::Boolean(is_on) if row.placeholder() == "ON|OFF" => if is_on { "on" } else { "off" }.to_owned(),
+        DeValue::Boolean(is_on) if row.value_type() == ValueType::Switch => if is_on { "on" } else { "off" }.to_owned(),
         DeValue::Boolean(value) => value.to_string(),
         DeValue::Datetime(_) => return Err("a date or time"),
-        DeValue::Array(items) if matches!(row.placeholder(), "ORIGINS" | "HOSTS" | "NETWORKS") => {
+        DeValue::Array(items) if row.value_type().is_list() => {
             let items: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
             items.ok_or("an array with an item that is not a string")?.join(",")
         }
@@ -143,6 +143,14 @@ mod tests {
             assert_eq!((&*setting.name, &*setting.value), (&*format!("relay.toml:{line}: {flag}"), value));
         }
         assert_eq!(file.len(), 4);
+    }
+
+    #[test]
+    fn every_list_may_be_an_array() {
+        for flag in ["origins", "hosts", "admin-hosts", "trusted-proxies", "cluster-url"] {
+            let file = parse_top_level_keys("relay.toml", &format!("{flag} = ['a', 'b']")).unwrap();
+            assert_eq!(file[flag].value, "a,b");
+        }
     }
 
     #[test]

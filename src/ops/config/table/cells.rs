@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{SettingKind, SettingRow};
+use super::{SettingKind, SettingRow, ValueType};
 use crate::ops::cells::{CELL_NAME_RULE, Cell, CellMap, is_cell_name};
 use crate::ops::config::setting::{ConfigError, Settings};
 
@@ -16,7 +16,7 @@ pub(super) const CELL_ROWS: &[SettingRow] = &[
         help: "The name of this relay's cell in --cell-map",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Custom("NAME"),
+        kind: SettingKind::Custom(ValueType::Text("NAME")),
     },
     SettingRow {
         flag: "cell-map",
@@ -24,7 +24,7 @@ pub(super) const CELL_ROWS: &[SettingRow] = &[
         help: "File that maps keys to cells. The relay refuses the sessions of other cells",
         default: Some("default: none"),
         reloadable: true,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
 ];
 

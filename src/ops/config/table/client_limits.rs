@@ -1,6 +1,6 @@
 //! The limits for each principal and each client address.
 
-use super::{SettingKind, SettingRow};
+use super::{SettingKind, SettingRow, ValueType};
 use crate::ops::auth_settings::{ClientLimits, PrincipalLimits};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::trusted_proxies::TrustedProxies;
@@ -31,7 +31,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     },
     SettingRow {
         reloadable: true,
-        kind: SettingKind::Custom("BYTES"),
+        kind: SettingKind::Custom(ValueType::BytesPerSecond),
         ..limit_row(
             "principal-byte-rate",
             "Maximum bytes published per second per named token or JWT subject. Above it, a POST gets 429 and a \
@@ -40,7 +40,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     },
     SettingRow {
         reloadable: true,
-        kind: SettingKind::Custom("BYTES"),
+        kind: SettingKind::Custom(ValueType::BytesPerSecond),
         ..limit_row(
             "principal-read-rate",
             "Maximum bytes of replays and /history pages per second per named token or JWT subject. Above it, a \
@@ -50,7 +50,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     SettingRow {
         reloadable: true,
         default: Some("default 1MiB"),
-        kind: SettingKind::Custom("BYTES"),
+        kind: SettingKind::Custom(ValueType::BytesPerSecond),
         ..limit_row(
             "anonymous-read-rate",
             "Maximum bytes of replays and /history pages per second for the [auth.anonymous] clients of one IP \
@@ -59,7 +59,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     },
     SettingRow {
         default: Some("default: none"),
-        kind: SettingKind::Custom("NETWORKS"),
+        kind: SettingKind::Custom(ValueType::NetworkList),
         ..limit_row(
             "trusted-proxies",
             "Proxies whose X-Forwarded-For header is trusted: comma-separated IP addresses, CIDR networks, or \
@@ -68,7 +68,7 @@ pub(super) const CLIENT_ROWS: &[SettingRow] = &[
     },
     SettingRow {
         default: Some("default off"),
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
         ..limit_row(
             "proxy-protocol",
             "Read the client's address from a PROXY protocol header (version 1 or 2) on connections from \
@@ -85,7 +85,7 @@ const fn limit_row(flag: &'static str, help: &'static str) -> SettingRow {
         help,
         default,
         reloadable: false,
-        kind: SettingKind::Custom("COUNT"),
+        kind: SettingKind::Custom(ValueType::Count),
     }
 }
 

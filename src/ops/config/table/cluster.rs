@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow};
+use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow, ValueType};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
 use crate::ops::relay_url::has_invalid_port;
@@ -16,7 +16,7 @@ const URL_ACCEPTED: &str = "nats://HOST[:PORT] or tls://HOST[:PORT], with a port
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
-const fn setting_row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
+const fn setting_row(flag: &'static str, value: ValueType, default: &'static str, help: &'static str) -> SettingRow {
     SettingRow {
         flag,
         heading: CLUSTER,
@@ -30,85 +30,90 @@ const fn setting_row(flag: &'static str, value: &'static str, default: &'static 
 pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     setting_row(
         "cluster-url",
-        "URL",
+        ValueType::UrlList,
         "default: no cluster",
         "Comma-separated NATS servers through which relays share events: nats://host:port or tls://host:port",
     ),
     setting_row(
         "cluster-name",
-        "NAME",
+        ValueType::Text("NAME"),
         "default aep",
         "Relays with the same cluster name share the NATS stream AEP_<name>",
     ),
     setting_row(
         "relay-id",
-        "NAME",
+        ValueType::Text("NAME"),
         "default: random",
         "This relay's name in the cluster. Startup fails if a running relay has the same name",
     ),
     setting_row(
         "cluster-domain",
-        "NAME",
+        ValueType::Text("NAME"),
         "default: none",
         "JetStream domain that holds the stream. Set it when connecting through a leaf node",
     ),
     setting_row(
         "cluster-wait",
-        "ON|OFF",
+        ValueType::Switch,
         "default off",
         "If NATS is unreachable at startup, answer 503 until it is reachable, instead of exiting",
     ),
-    setting_row("cluster-user", "NAME", "default: none", "NATS user name"),
+    setting_row("cluster-user", ValueType::Text("NAME"), "default: none", "NATS user name"),
     setting_row(
         "cluster-password-file",
-        "PATH",
+        ValueType::Path,
         "default: none",
         "File with the NATS password, instead of AEP_CLUSTER_PASSWORD. Without --cluster-user, it is sent as a NATS \
          token",
     ),
     setting_row(
         "cluster-creds",
-        "PATH",
+        ValueType::Path,
         "default: none",
         "NATS credentials file with a user JWT and NKey seed, or only a seed",
     ),
     setting_row(
         "cluster-ca",
-        "PATH",
+        ValueType::Path,
         "default: the system's CAs",
         "PEM file with the CAs to trust for NATS. Setting it makes TLS mandatory",
     ),
     setting_row(
         "cluster-cert",
-        "PATH",
+        ValueType::Path,
         "default: none",
         "PEM file with the TLS client certificate for NATS. Setting it makes TLS mandatory",
     ),
-    setting_row("cluster-key", "PATH", "default: none", "PEM file with the private key of --cluster-cert"),
+    setting_row("cluster-key", ValueType::Path, "default: none", "PEM file with the private key of --cluster-cert"),
     setting_row(
         "cluster-handshake-first",
-        "ON|OFF",
+        ValueType::Switch,
         "default off",
         "Begin TLS before the greeting of NATS, for a server with handshake_first",
     ),
     setting_row(
         "cluster-replicas",
-        "COUNT",
+        ValueType::Count,
         "default: 3 if NATS is clustered, otherwise 1",
         "Number of NATS servers that keep a copy of the cluster's events",
     ),
-    setting_row("cluster-storage", "KIND", "default file", "Where NATS keeps the cluster's events: file or memory"),
+    setting_row(
+        "cluster-storage",
+        ValueType::Text("KIND"),
+        "default file",
+        "Where NATS keeps the cluster's events: file or memory",
+    ),
     setting_row(
         "cluster-bytes",
-        "BYTES",
+        ValueType::Bytes,
         "default 4GiB",
         "Maximum size of the NATS stream, at least four times the max_payload of NATS. Above it, the oldest events \
          are discarded. Unset size, age, storage and replicas follow an existing stream",
     ),
-    setting_row("cluster-age", "SECONDS", "default 86400", "How long NATS keeps the cluster's events"),
+    setting_row("cluster-age", ValueType::Seconds, "default 86400", "How long NATS keeps the cluster's events"),
     setting_row(
         "cluster-publish-time",
-        "SECONDS",
+        ValueType::Seconds,
         "default 10",
         "How long to wait for NATS at startup, and before answering requests with 503",
     ),
@@ -127,7 +132,7 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
     },
     setting_row(
         "cluster-isolation-time",
-        "SECONDS",
+        ValueType::Seconds,
         "default 15",
         "Close all SSE and WebSocket connections when this relay lags this far behind NATS; 0 keeps them open",
     ),

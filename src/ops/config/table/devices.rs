@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{COUNT_MAX, DEVICES, DURATION_RANGE, LimitField, SettingKind, SettingRow};
+use super::{COUNT_MAX, DEVICES, DURATION_RANGE, LimitField, SettingKind, SettingRow, ValueType};
 use crate::limits::MESSAGE_BYTES_MAX;
 
 const fn setting_row(flag: &'static str, help: &'static str, kind: SettingKind) -> SettingRow {
@@ -28,7 +28,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         help: "Enable the device relay",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     SettingRow {
         flag: "device-policy",
@@ -37,7 +37,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
                registration rereads it, and fails if it is missing or invalid",
         default: Some("default: version 1.0"),
         reloadable: false,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "push-url",
@@ -45,7 +45,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         help: "URL of the Gorush server that delivers push notifications: http(s)://host:port",
         default: Some("default: no pushes"),
         reloadable: false,
-        kind: SettingKind::Custom("URL"),
+        kind: SettingKind::Custom(ValueType::Url),
     },
     SettingRow {
         flag: "push-topic",
@@ -53,7 +53,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         help: "Bundle id of the iOS app, sent to Apple as the APNs topic. Required if the push server authenticates with a .p8 key",
         default: Some("default: no topic"),
         reloadable: false,
-        kind: SettingKind::Custom("BUNDLE_ID"),
+        kind: SettingKind::Custom(ValueType::Text("BUNDLE_ID")),
     },
     SettingRow {
         flag: "database-url-file",
@@ -61,7 +61,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         help: "File with the PostgreSQL URL for accounts, instead of AEP_DATABASE_URL",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "device-failover",
@@ -69,7 +69,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
         help: "Route devices only while this relay holds the lease, so that other relays can be standbys",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     size_row(
         "device-frame-bytes",

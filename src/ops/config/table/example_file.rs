@@ -2,8 +2,7 @@
 
 use std::fmt::Write;
 
-use super::{SettingKind, SettingRow, all_setting_rows, format_size};
-use crate::base::listen_address::UNIX;
+use super::{SettingKind, SettingRow, ValueType, all_setting_rows, format_size};
 use crate::limits::Limits;
 
 const HEAD: &str = "\
@@ -32,7 +31,7 @@ pub(crate) fn example_file() -> String {
 
 /// Returns every row except `config`.
 fn setting_rows_for_example_file() -> impl Iterator<Item = &'static SettingRow> {
-    all_setting_rows().filter(|row| !matches!(row.kind, SettingKind::Custom("FILE")))
+    all_setting_rows().filter(|row| row.flag != "config")
 }
 
 impl SettingRow {
@@ -63,20 +62,20 @@ impl SettingRow {
             SettingKind::Seconds { field, .. } => return field(&mut limits).as_secs_f64().to_string(),
             SettingKind::Bytes { field, .. } | SettingKind::Memory { field, .. } => format_size(*field(&mut limits)),
             SettingKind::Switch { .. } => self.format_limit_value(&mut limits).unwrap_or_default(),
-            SettingKind::Custom("PORT" | "COUNT") => return default.unwrap_or("2").to_owned(),
+            SettingKind::Custom(ValueType::Port | ValueType::Count) => return default.unwrap_or("2").to_owned(),
             SettingKind::Custom(_) if default.is_some() => default.unwrap_or_default().to_owned(),
-            SettingKind::Custom("PATH") => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
-            SettingKind::Custom(UNIX) => "unix:/run/aep-relay/relay.sock".to_owned(),
-            SettingKind::Custom("ADDRESS") => "127.0.0.1:8788".to_owned(),
-            SettingKind::Custom("BYTES") if self.flag.ends_with("-rate") => "1MiB".to_owned(),
-            SettingKind::Custom("BYTES") => "4GiB".to_owned(),
-            SettingKind::Custom("NETWORKS") => "10.0.0.0/8".to_owned(),
-            SettingKind::Custom("ON|OFF") => "on".to_owned(),
-            SettingKind::Custom("ORIGINS") => "https://dashboard.example".to_owned(),
-            SettingKind::Custom("HOSTS") => "relay.example".to_owned(),
-            SettingKind::Custom("URL") if self.flag == "cluster-url" => "nats://127.0.0.1:4222".to_owned(),
-            SettingKind::Custom("URL") => "http://127.0.0.1:8088".to_owned(),
-            SettingKind::Custom(placeholder) => placeholder.to_owned(),
+            SettingKind::Custom(ValueType::Path) => format!("/etc/aep-relay/{}", self.flag.trim_end_matches("-file")),
+            SettingKind::Custom(ValueType::UnixSocket) => "unix:/run/aep-relay/relay.sock".to_owned(),
+            SettingKind::Custom(ValueType::Address) => "127.0.0.1:8788".to_owned(),
+            SettingKind::Custom(ValueType::BytesPerSecond) => "1MiB".to_owned(),
+            SettingKind::Custom(ValueType::Bytes) => "4GiB".to_owned(),
+            SettingKind::Custom(ValueType::NetworkList) => "10.0.0.0/8".to_owned(),
+            SettingKind::Custom(ValueType::Switch) => "on".to_owned(),
+            SettingKind::Custom(ValueType::OriginList) => "https://dashboard.example".to_owned(),
+            SettingKind::Custom(ValueType::HostList) => "relay.example".to_owned(),
+            SettingKind::Custom(ValueType::UrlList) => "nats://127.0.0.1:4222".to_owned(),
+            SettingKind::Custom(ValueType::Url) => "http://127.0.0.1:8088".to_owned(),
+            SettingKind::Custom(other) => other.placeholder().to_owned(),
         };
         format!("\"{text}\"")
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BYTES_MAX, SettingKind, SettingRow};
+use super::{BYTES_MAX, SettingKind, SettingRow, ValueType};
 use crate::ops::config::setting::{ConfigError, Settings};
 
 pub(in crate::ops::config) const HISTORY: &str = "History";
@@ -12,7 +12,7 @@ const BYTES_MIN: usize = 1 << 20;
 const AGE_DEFAULT: Duration = Duration::from_secs(30 * 86_400);
 const AGE_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(36_500 * 86_400)];
 
-const fn setting_row(flag: &'static str, value: &'static str, default: &'static str, help: &'static str) -> SettingRow {
+const fn setting_row(flag: &'static str, value: ValueType, default: &'static str, help: &'static str) -> SettingRow {
     let kind = SettingKind::Custom(value);
     SettingRow { flag, heading: HISTORY, help, default: Some(default), reloadable: false, kind }
 }
@@ -20,17 +20,22 @@ const fn setting_row(flag: &'static str, value: &'static str, default: &'static 
 pub(super) const HISTORY_ROWS: &[SettingRow] = &[
     setting_row(
         "history",
-        "ON|OFF",
+        ValueType::Switch,
         "default off",
         "Keep activity events in --data-dir, so that they survive a restart or crash. Not allowed in a cluster",
     ),
     setting_row(
         "history-bytes",
-        "BYTES",
+        ValueType::Bytes,
         "default 1GiB",
         "Disk space for the history, at least 1 MiB. Above it, the oldest events are removed",
     ),
-    setting_row("history-age", "SECONDS", "default 30d", "How long the history keeps an event after receiving it"),
+    setting_row(
+        "history-age",
+        ValueType::Seconds,
+        "default 30d",
+        "How long the history keeps an event after receiving it",
+    ),
 ];
 
 /// The resolved settings. [`HISTORY_ROWS`] describes each.

@@ -1,4 +1,4 @@
-//! The table of settings, which defines each one's flag, variable, help, default, range and field in [`Limits`].
+//! The table of settings, which defines each one's flag, variable, type, help, default, range and field in [`Limits`].
 //!
 //! Rows are in help order. The variable's name follows from the flag (`--max-body`, `AEP_MAX_BODY`). Flags are taken as
 //! text, so that flags and variables get the same errors. The last value of a repeated flag counts.
@@ -18,17 +18,18 @@ mod sessions;
 #[cfg(test)]
 mod settings_doc_tests;
 pub(super) mod tls;
+mod value_type;
 
 use std::time::Duration;
 
 use super::setting::{ConfigError, Settings, flag_to_variable};
-use crate::base::listen_address::UNIX;
 use crate::limits::DEDUP_BYTES_INCLUDED;
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
 pub(crate) use example_file::example_file;
 use sessions::SESSION_ROWS;
+pub(crate) use value_type::ValueType;
 
 const COUNT_MAX: usize = u32::MAX as usize;
 /// The maximum of a size setting that has no stricter limit: 1 TiB.
@@ -66,8 +67,8 @@ type LimitField<T> = fn(&mut Limits) -> &mut T;
 
 /// How a setting is read.
 enum SettingKind {
-    /// Read by dedicated code. Holds the value's placeholder in the help.
-    Custom(&'static str),
+    /// Read by dedicated code.
+    Custom(ValueType),
     /// On or off.
     Switch { field: LimitField<bool> },
     /// A count from 1 to `max`.
@@ -104,7 +105,7 @@ const TABLE: &[SettingRow] = &[
         help: "IP address or host name to listen on. A name is resolved at startup, preferring IPv4",
         default: Some("default 127.0.0.1"),
         reloadable: false,
-        kind: SettingKind::Custom("ADDRESS"),
+        kind: SettingKind::Custom(ValueType::Address),
     },
     SettingRow {
         flag: "port",
@@ -112,7 +113,7 @@ const TABLE: &[SettingRow] = &[
         help: "Port to listen on; 0 picks a free port. A systemd socket unit overrides the address and port",
         default: Some("default 8787"),
         reloadable: false,
-        kind: SettingKind::Custom("PORT"),
+        kind: SettingKind::Custom(ValueType::Port),
     },
     SettingRow {
         flag: "listen",
@@ -120,7 +121,7 @@ const TABLE: &[SettingRow] = &[
         help: "Listen on this Unix socket instead of a host and port",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Custom(UNIX),
+        kind: SettingKind::Custom(ValueType::UnixSocket),
     },
     SettingRow {
         flag: "cores",
@@ -128,7 +129,7 @@ const TABLE: &[SettingRow] = &[
         help: "Number of event-loop threads (cores), 1 to 64",
         default: Some("default: the available CPUs, or fewer if --memory requires it"),
         reloadable: false,
-        kind: SettingKind::Custom("COUNT"),
+        kind: SettingKind::Custom(ValueType::Count),
     },
     SettingRow {
         flag: "session-affinity",
@@ -146,7 +147,7 @@ const TABLE: &[SettingRow] = &[
                seccomp filter, which could kill the process",
         default: Some("default auto"),
         reloadable: false,
-        kind: SettingKind::Custom("MODE"),
+        kind: SettingKind::Custom(ValueType::Text("MODE")),
     },
     SettingRow {
         flag: "sendfile",
@@ -155,7 +156,7 @@ const TABLE: &[SettingRow] = &[
                off. auto means on unless a seccomp filter could kill the process for that call",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Custom("MODE"),
+        kind: SettingKind::Custom(ValueType::Text("MODE")),
     },
     SettingRow {
         flag: "max-connections",
@@ -172,7 +173,7 @@ const TABLE: &[SettingRow] = &[
         help: "File that holds the bearer token. Without a token, any local program can publish and read, and control commands are refused",
         default: Some("default: the token in AEP_TOKEN"),
         reloadable: true,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "require-token",
@@ -180,7 +181,7 @@ const TABLE: &[SettingRow] = &[
         help: "Refuse to start without a token or an [auth] table. An empty AEP_TOKEN counts as no token. Set it to off to serve the network without authentication",
         default: Some("default: on if other machines can reach the address"),
         reloadable: false,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     SettingRow {
         flag: "post-commands",
@@ -197,7 +198,7 @@ const TABLE: &[SettingRow] = &[
                https://a.example,http://localhost:3000. Others get 403",
         default: Some("default: * with authentication, otherwise only local pages and apps"),
         reloadable: true,
-        kind: SettingKind::Custom("ORIGINS"),
+        kind: SettingKind::Custom(ValueType::OriginList),
     },
     SettingRow {
         flag: "hosts",
@@ -205,7 +206,7 @@ const TABLE: &[SettingRow] = &[
         help: "Allowed Host headers, to prevent DNS rebinding: comma-separated names or addresses without ports. The listen address is always allowed. Other hosts get 421",
         default: Some("default: local names if the relay is on loopback without authentication or TLS, otherwise any"),
         reloadable: true,
-        kind: SettingKind::Custom("HOSTS"),
+        kind: SettingKind::Custom(ValueType::HostList),
     },
     SettingRow {
         flag: "buffer",
@@ -256,7 +257,7 @@ const TABLE: &[SettingRow] = &[
                the specification",
         default: Some("default compatible"),
         reloadable: true,
-        kind: SettingKind::Custom("MODE"),
+        kind: SettingKind::Custom(ValueType::Text("MODE")),
     },
     SettingRow {
         flag: "max-body",
@@ -392,7 +393,7 @@ const TABLE: &[SettingRow] = &[
         help: "Total memory budget. Memory and connection limits that you have not set are scaled to fit it",
         default: Some("default: 75% of the smallest of RAM, the cgroup limit and ulimit -v"),
         reloadable: false,
-        kind: SettingKind::Custom("BYTES"),
+        kind: SettingKind::Custom(ValueType::Bytes),
     },
     SettingRow {
         flag: "queue-bytes",
@@ -457,7 +458,7 @@ const TABLE: &[SettingRow] = &[
         help: "TOML configuration file, with the flag names as keys",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Custom("FILE"),
+        kind: SettingKind::Custom(ValueType::Text("FILE")),
     },
     SettingRow {
         flag: "reload-socket",
@@ -466,7 +467,7 @@ const TABLE: &[SettingRow] = &[
                connect. An embedded relay ignores it",
         default: Some("default: none"),
         reloadable: false,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "drain-time",
@@ -507,7 +508,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Operation",
         help: "Save the replay buffers to this file (mode 0600) at shutdown and restore them at startup",
         default: Some("default: none"),
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
         reloadable: false,
     },
     SettingRow {
@@ -516,7 +517,7 @@ const TABLE: &[SettingRow] = &[
         help: "Serve Prometheus metrics at /metrics",
         default: Some("default on"),
         reloadable: true,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     SettingRow {
         flag: "metrics-token-file",
@@ -524,7 +525,7 @@ const TABLE: &[SettingRow] = &[
         help: "File that holds a token for Prometheus, which reads /metrics on either listener and nothing else. It \
                must differ from all other tokens",
         default: Some("default: the token in AEP_METRICS_TOKEN"),
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
         reloadable: true,
     },
     SettingRow {
@@ -532,7 +533,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Operation",
         help: "Serve the watch page at / and the browser client at /client.js and /answers.js",
         default: Some("default on"),
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
         reloadable: true,
     },
     SettingRow {
@@ -542,14 +543,14 @@ const TABLE: &[SettingRow] = &[
                A filter's default level is info",
         default: Some("default info"),
         reloadable: true,
-        kind: SettingKind::Custom("FILTER"),
+        kind: SettingKind::Custom(ValueType::Text("FILTER")),
     },
     SettingRow {
         flag: "log-format",
         heading: "Operation",
         help: "Log format: text, or json for one object per line. NO_COLOR turns off colours on a terminal",
         default: Some("default text"),
-        kind: SettingKind::Custom("FORMAT"),
+        kind: SettingKind::Custom(ValueType::Text("FORMAT")),
         reloadable: false,
     },
     SettingRow {
@@ -557,7 +558,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Admin listener",
         help: "Serve the admin page and API at PORT (on 127.0.0.1), ADDRESS:PORT or unix:/PATH (mode 0600)",
         default: Some("default: disabled"),
-        kind: SettingKind::Custom("ADDRESS"),
+        kind: SettingKind::Custom(ValueType::Address),
         reloadable: false,
     },
     SettingRow {
@@ -565,7 +566,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Admin listener",
         help: "File that holds the admin token, which must differ from the client token. Without one, the admin listener is read-only, and must use a Unix socket or a loopback address, where reading needs the client token",
         default: Some("default: the token in AEP_ADMIN_TOKEN"),
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
         reloadable: true,
     },
     SettingRow {
@@ -574,7 +575,7 @@ const TABLE: &[SettingRow] = &[
         help: "Comma-separated Host names that the admin listener allows besides localhost and its IP addresses. \
                Others get 421",
         default: Some("default: none"),
-        kind: SettingKind::Custom("HOSTS"),
+        kind: SettingKind::Custom(ValueType::HostList),
         reloadable: false,
     },
     SettingRow {
@@ -582,7 +583,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Admin listener",
         help: "Highest capture level (amount of event content) that the admin listener shows: none, metadata, redacted or full",
         default: Some("default metadata"),
-        kind: SettingKind::Custom("LEVEL"),
+        kind: SettingKind::Custom(ValueType::Text("LEVEL")),
         reloadable: false,
     },
     SettingRow {
@@ -590,7 +591,7 @@ const TABLE: &[SettingRow] = &[
         heading: "Admin listener",
         help: "Maximum admin connections, counted separately from client connections",
         default: Some("default 64"),
-        kind: SettingKind::Custom("COUNT"),
+        kind: SettingKind::Custom(ValueType::Count),
         reloadable: false,
     },
 ];
@@ -605,14 +606,13 @@ impl SettingRow {
         matches!(self.kind, SettingKind::Memory { .. }) || MEMORY_FACTORS.contains(&self.flag)
     }
 
-    /// Returns the value's name in the help.
-    pub(crate) fn placeholder(&self) -> &'static str {
+    pub(crate) const fn value_type(&self) -> ValueType {
         match self.kind {
-            SettingKind::Custom(placeholder) => placeholder,
-            SettingKind::Switch { .. } => "ON|OFF",
-            SettingKind::Count { .. } | SettingKind::CountLike { .. } => "COUNT",
-            SettingKind::Bytes { .. } | SettingKind::Memory { .. } => "BYTES",
-            SettingKind::Seconds { .. } => "SECONDS",
+            SettingKind::Custom(value_type) => value_type,
+            SettingKind::Switch { .. } => ValueType::Switch,
+            SettingKind::Count { .. } | SettingKind::CountLike { .. } => ValueType::Count,
+            SettingKind::Bytes { .. } | SettingKind::Memory { .. } => ValueType::Bytes,
+            SettingKind::Seconds { .. } => ValueType::Seconds,
         }
     }
 

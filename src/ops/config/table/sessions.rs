@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     BYTES_MAX, COUNT_MAX, DURATION_OR_ZERO_RANGE, DURATION_RANGE, SESSION_HEARTBEAT_RANGE, SESSIONS, SettingKind,
-    SettingRow,
+    SettingRow, ValueType,
 };
 use crate::limits::{self, Limits};
 
@@ -18,7 +18,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "Enable the session transport",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     SettingRow {
         flag: "data-dir",
@@ -26,7 +26,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "Directory for the history, session and account databases. It is created if missing",
         default: Some("default ./aep-relay-data"),
         reloadable: false,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "session-database-url-file",
@@ -35,7 +35,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                does not use delivery.db",
         default: Some("default: SQLite in the data directory"),
         reloadable: false,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "store-name",
@@ -44,7 +44,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                per store is active and the others are standbys",
         default: Some("default default"),
         reloadable: false,
-        kind: SettingKind::Custom("NAME"),
+        kind: SettingKind::Custom(ValueType::Text("NAME")),
     },
     SettingRow {
         flag: "lease-time",
@@ -53,7 +53,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
                lease survives longer database outages",
         default: Some("default 10"),
         reloadable: false,
-        kind: SettingKind::Custom("SECONDS"),
+        kind: SettingKind::Custom(ValueType::Seconds),
     },
     SettingRow {
         flag: "session-types",
@@ -61,7 +61,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
         help: "Event types to accept: standard (defined by the protocol) or open (any dotted name)",
         default: Some("default standard"),
         reloadable: false,
-        kind: SettingKind::Custom("TYPES"),
+        kind: SettingKind::Custom(ValueType::Text("TYPES")),
     },
     SettingRow {
         flag: "session-max-open",

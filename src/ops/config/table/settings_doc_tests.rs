@@ -29,7 +29,8 @@ fn render_section(rows: &[&SettingRow]) -> String {
 }
 
 fn table_line(row: &SettingRow) -> String {
-    let names = markdown_cell(&format!("`--{}={}`<br>`{}`", row.flag, row.placeholder(), row.variable_name()));
+    let names =
+        markdown_cell(&format!("`--{}={}`<br>`{}`", row.flag, row.value_type().placeholder(), row.variable_name()));
     let reload_mark = if row.reloadable { " **Reloadable**." } else { "" };
     format!("| {names} | {} | {}.{reload_mark} |\n", default_cell(row), markdown_cell(row.help))
 }

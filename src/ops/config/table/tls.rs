@@ -2,7 +2,7 @@
 
 use rustls::pki_types::CertificateDer;
 
-use super::{SettingKind, SettingRow};
+use super::{SettingKind, SettingRow, ValueType};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
 use crate::ops::config::setting_scope::SettingScope;
 use crate::ops::https_client_tls::system_roots;
@@ -19,7 +19,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
         help: "PEM file with the server's certificate chain. With --tls-key, the port serves only HTTPS and WSS",
         default: Some("default: no TLS"),
         reloadable: true,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "tls-key",
@@ -27,7 +27,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
         help: "PEM file with the unencrypted private key. It may be the certificate's file",
         default: Some("default: none"),
         reloadable: true,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
     SettingRow {
         flag: "admin-tls",
@@ -35,7 +35,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
         help: "Serve the admin port over TLS too, with the same certificate",
         default: Some("default off"),
         reloadable: false,
-        kind: SettingKind::Custom("ON|OFF"),
+        kind: SettingKind::Custom(ValueType::Switch),
     },
     SettingRow {
         flag: "tls-ca",
@@ -43,7 +43,7 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
         help: "PEM file with the CAs that commands such as tail and top trust",
         default: Some("default: the system's CAs"),
         reloadable: true,
-        kind: SettingKind::Custom("PATH"),
+        kind: SettingKind::Custom(ValueType::Path),
     },
 ];
 
