@@ -3,19 +3,22 @@
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
 
 use super::table::{setting_scope, with_grouped_help};
 use super::{Command as ParsedCommand, SERVE, value_warnings};
 #[cfg(feature = "client")]
-use super::{TailFrom, client::RESPOND};
+use super::{TailFrom, client::RESPOND, table::RELAY_URL_ARGUMENTS};
 #[cfg(feature = "client")]
 use crate::ops::config::Source;
 use crate::ops::config::{Flags, SettingRow, SettingScope, ValueType, all_setting_rows};
 
 /// The version, with the commit and target from `src/build.rs`.
 pub(crate) const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("AEP_BUILD"), ")");
+
+/// The Jaro similarity above which a flag is suggested in place of an unknown one. Clap uses the same value.
+const SIMILARITY_MIN: f64 = 0.7;
 
 /// The settings that `-h` shows, each with a one-line description.
 const COMMON: &[(&str, &str)] = &[
@@ -71,15 +74,14 @@ impl CommandLine {
     /// # Errors
     /// The arguments are invalid, or they ask for help or the version.
     pub(crate) fn parse(arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Self, clap::Error> {
-        let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
-        // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
-        // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
+        let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         let named: Vec<_> =
-            all_setting_rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
+            all_setting_rows().filter(|row| arguments.iter().any(|word| is_flag_named(word, row.flag))).collect();
         let mut warnings: Vec<_> = named.iter().filter_map(|row| row.repeated_list_warning(&arguments)).collect();
-        let mut parser = command_with_settings(&named);
-        let mut matches = match_arguments(&mut parser, arguments.clone())
-            .map_err(|error| reparse_with_all_settings(error, arguments))?;
+        let mut parser = parser_for(&arguments, &named);
+        add_implicit_switch_values(&mut arguments);
+        let mut matches =
+            parser.try_get_matches_from_mut(&arguments).map_err(|error| with_closest_flag(error, &arguments))?;
         #[cfg(feature = "client")]
         reject_ignored_arguments(&matches)?;
 
@@ -136,7 +138,7 @@ fn reject_ignored_arguments(matches: &ArgMatches) -> Result<(), clap::Error> {
     Err(clap::Error::raw(ErrorKind::ArgumentConflict, conflict))
 }
 
-/// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
+/// Finds where the URL of a subcommand's relay came from.
 #[cfg(feature = "client")]
 fn source_of_url_argument(matches: &ArgMatches) -> Option<Source> {
     use clap::parser::ValueSource;
@@ -144,7 +146,7 @@ fn source_of_url_argument(matches: &ArgMatches) -> Option<Source> {
         return source_of_url_argument(inner);
     }
     let is_set = |id: &&str| matches.get_raw(id).is_some_and(|mut values| values.any(|value| !value.is_empty()));
-    let urls = matches.ids().map(clap::Id::as_str).filter(|id| id.contains("url")).filter(is_set);
+    let urls = matches.ids().map(clap::Id::as_str).filter(|id| RELAY_URL_ARGUMENTS.contains(id)).filter(is_set);
     match urls.filter_map(|id| matches.value_source(id)).max()? {
         ValueSource::CommandLine => Some(Source::Flag),
         ValueSource::EnvVariable => Some(Source::Environment),
@@ -170,19 +172,53 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
     false
 }
 
-/// Repeats a failed parse with all settings defined, so that the help or the error message can mention them.
-fn reparse_with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> clap::Error {
-    if error.kind() == ErrorKind::DisplayVersion {
-        return error;
+/// Builds the parser for `arguments`, in which the settings `named` occur.
+///
+/// Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent would pay
+/// for each hook. The other settings are therefore defined only if the arguments may ask for help.
+fn parser_for(arguments: &[OsString], named: &[&SettingRow]) -> Command {
+    if !arguments.iter().any(|word| may_ask_for_help(word)) {
+        return command_with_settings(named);
     }
     let is_brief = arguments.iter().any(|word| word == "-h");
     let parser = if is_brief { with_brief_help(build_full_parser()) } else { build_full_parser() };
-    match_arguments(&mut with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
+    with_grouped_help(parser, is_brief)
 }
 
-fn match_arguments(parser: &mut Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    add_implicit_switch_values(&mut arguments);
-    parser.try_get_matches_from_mut(arguments)
+/// Returns whether `word` is `help`, `--help`, or short flags that include `-h`. It may still be another flag's value.
+fn may_ask_for_help(word: &OsStr) -> bool {
+    match word.as_encoded_bytes() {
+        b"help" | b"--help" => true,
+        [b'-', b'-', ..] => false,
+        [b'-', short_flags @ ..] => short_flags.contains(&b'h'),
+        _ => false,
+    }
+}
+
+/// Makes the error for an unknown flag suggest a setting, if one is more similar than the flags that the parser has.
+fn with_closest_flag(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
+    let flag_in = |kind| match error.get(kind)? {
+        ContextValue::String(word) => word.strip_prefix("--"),
+        _ => None,
+    };
+    // A word after `--` is not a flag, even if it looks like one.
+    let is_flag = |name: &&str| arguments.iter().take_while(|word| *word != "--").any(|word| is_flag_named(word, name));
+    let unknown = flag_in(ContextKind::InvalidArg).filter(is_flag);
+    let (ErrorKind::UnknownArgument, Some(unknown)) = (error.kind(), unknown) else { return error };
+
+    let flags = all_setting_rows().map(|row| row.flag).chain(flag_in(ContextKind::SuggestedArg));
+    let similar = flags.map(|flag| (strsim::jaro(unknown, flag), flag)).filter(|(score, _)| *score > SIMILARITY_MIN);
+    if let Some((_, closest)) = similar.max_by(|one, other| one.0.total_cmp(&other.0)) {
+        let suggestion = ContextValue::String(format!("--{closest}"));
+        error.insert(ContextKind::SuggestedArg, suggestion);
+    }
+    error
+}
+
+/// Returns whether `word` is `--name`, alone or followed by `=` and a value.
+fn is_flag_named(word: &OsStr, name: &str) -> bool {
+    let given = word.as_encoded_bytes().strip_prefix(b"--").and_then(|rest| rest.split(|byte| *byte == b'=').next());
+    given == Some(name.as_bytes())
 }
 
 /// Rewrites `--sessions dlq` to `--sessions=on dlq`, so that a switch does not take a subcommand as its value. Other
@@ -266,15 +302,9 @@ impl SettingRow {
         self.value_type() == ValueType::Switch
     }
 
-    /// Returns whether `word` is this setting's flag, alone or followed by `=` and a value.
-    fn matches_argument(&self, word: &OsStr) -> bool {
-        let name = word.as_encoded_bytes().strip_prefix(b"--").and_then(|rest| rest.split(|byte| *byte == b'=').next());
-        name == Some(self.flag.as_bytes())
-    }
-
     /// Warns if a list is given as a repeated flag, which drops all but the last value.
     fn repeated_list_warning(&self, arguments: &[OsString]) -> Option<String> {
-        let is_repeated = arguments.iter().filter(|word| self.matches_argument(word)).count() > 1;
+        let is_repeated = arguments.iter().filter(|word| is_flag_named(word, self.flag)).count() > 1;
         (self.value_type().is_list() && is_repeated)
             .then(|| format!("--{} is repeated, and only the last one counts; separate a list with commas", self.flag))
     }

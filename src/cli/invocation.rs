@@ -100,7 +100,7 @@ impl EarlyExit {
 }
 
 /// Reports a usage error, using the first paragraph of clap's message.
-fn usage_error(error: &clap::Error) -> ConfigError {
+pub(super) fn usage_error(error: &clap::Error) -> ConfigError {
     let mut text = error.to_string();
     for (_, given) in error.context() {
         if let ContextValue::String(given) = given {

@@ -12,6 +12,8 @@ mod admin;
 #[cfg(feature = "client")]
 mod client;
 mod command_line;
+#[cfg(all(test, feature = "client"))]
+mod command_line_tests;
 mod dead_letter;
 #[cfg(feature = "client")]
 mod generate;

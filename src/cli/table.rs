@@ -26,6 +26,11 @@ const GROUPS: &[(&str, &[(&str, SettingScope)])] = &[
     ("Manage access", &[("token", Accounts), ("account", Accounts), ("key", Accounts), ("device", Accounts)]),
 ];
 
+/// The ids of the arguments that give the URL of the relay or admin listener to connect to, in place of the settings.
+/// `check` has both, and every other subcommand at most the first.
+#[cfg(feature = "client")]
+pub(super) const RELAY_URL_ARGUMENTS: [&str; 2] = ["url", "url_flag"];
+
 /// The number of groups whose commands `-h` describes. For the other groups, it lists only the names.
 const EVERYDAY_GROUPS: usize = 2;
 

@@ -94,6 +94,22 @@ fn a_subcommand_that_accepts_address_settings_has_a_url_for_them_to_replace() {
 
 #[cfg(feature = "client")]
 #[test]
+fn the_url_flag_of_every_subcommand_is_listed_as_one() {
+    for (line, parsed) in parse_every_subcommand() {
+        let flag = match parsed.flags.scope.relay_address_setting_names() {
+            _ if line.starts_with("hook uninstall") => continue,
+            [] => continue,
+            ["admin"] => "--admin-url=http://relay",
+            _ => "--url=http://relay",
+        };
+        let parsed = CommandLine::parse(["aep-relay"].into_iter().chain(line.split_whitespace()).chain([flag]));
+        let source = parsed.unwrap().url_source;
+        assert_eq!(source, Some(crate::ops::config::Source::Flag), "{line}: check `RELAY_URL_ARGUMENTS`");
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
 fn an_installed_hook_reads_the_unit_capital_m_as_minutes() {
     for verb in ["codex", "install codex"] {
         let words: Vec<_> = format!("hook {verb} --wait 5M").split(' ').map(str::to_owned).collect();
