@@ -14,8 +14,10 @@
 //! a tombstone. The pool is charged for the buffers, the sessions' overhead and the tombstones.
 
 mod defragmentation;
+mod eviction;
 pub(crate) mod forgotten_events;
 mod principal_sessions;
+mod principal_usage;
 mod recency;
 mod session_stages;
 mod tombstones;
@@ -28,14 +30,11 @@ use crate::base::recent_rate::RecentRate;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::base::time::Now;
 use crate::limits::{TOMBSTONES_MAX, TOMBSTONES_SHARE};
-use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionGroup};
 use crate::relay::buffer::{Admission, BlockCache, Marks, NewEvent, ScanOrder, SessionBuffer, StoredEvent};
 use crate::relay::cursor::CursorTimeline;
-use crate::relay::directory::forgotten_events::ForgottenEvents;
 use crate::relay::directory::principal_sessions::{HOLDING_BYTES, PrincipalSessions};
 use crate::relay::directory::recency::RecencyList;
 use crate::relay::directory::tombstones::Tombstones;
-use crate::relay::event::Event;
 use crate::relay::questions::snapshot::SavedQuestions;
 
 /// A session's overhead in bytes, excluding its name and buffer: its slot, list links, map entries and reference
@@ -87,15 +86,6 @@ impl<'a> BufferOrTombstone<'a> {
             Self::Gone(marks) => marks,
         }
     }
-}
-
-/// The amounts freed by evicting a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EvictionTotals {
-    /// The number of events.
-    pub events: usize,
-    /// Bytes of the session's segments and tables.
-    pub bytes: usize,
 }
 
 #[derive(Debug)]
@@ -268,202 +258,6 @@ impl Directory {
 
     pub(crate) fn has_slot(&self, slot: u32) -> bool {
         (slot as usize) < self.slots.len()
-    }
-
-    // ── Principals ──
-
-    /// Begins to record each session's principal in `table`, as core number `core` of `cores`.
-    pub(crate) fn track_principals(&mut self, table: &Arc<PrincipalTable>, core: usize, cores: usize) {
-        if self.holdings.is_none() {
-            self.holdings = Some(Box::new(PrincipalSessions::new(Arc::clone(table), core, cores)));
-            self.charged_from = self.generation + 1;
-            let oldest_first: Vec<_> = self.session_ids_oldest_first().collect();
-            oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
-        }
-    }
-
-    /// Stops recording principals, unless the directory already has sessions.
-    pub(crate) fn stop_tracking_principals(&mut self) {
-        if self.names.is_empty() {
-            self.holdings = None;
-            self.charged_from = u64::MAX;
-        }
-    }
-
-    /// Updates what a session's principal holds. Call this after a write, with the scoped principal that published,
-    /// and the event unless it is a duplicate.
-    #[inline]
-    pub(crate) fn update_principal_usage(
-        &mut self,
-        id: SessionId,
-        publisher: Option<&Arc<PrincipalUsage>>,
-        event: Option<&Event<'_>>,
-    ) {
-        if let Some(holdings) = &mut self.holdings
-            && let Some(session) = session_in_slot(&mut self.slots, id)
-        {
-            let bytes = session_overhead_bytes(&session.name) + session.buffer.held_bytes();
-            holdings.update_session_usage(id.slot, &session.name, bytes, publisher, event, &self.recency);
-        }
-    }
-
-    pub(crate) fn tracks_principals(&self) -> bool {
-        self.holdings.is_some()
-    }
-
-    /// Sets the time that later writes and [`Directory::check_abandoned`] use. Zero means unknown.
-    pub(crate) fn set_clock(&mut self, unix_ms: u64) {
-        if let Some(holdings) = &mut self.holdings {
-            holdings.set_clock(u32::try_from(unix_ms / 1000).unwrap_or(u32::MAX));
-        }
-    }
-
-    /// Marks each session in `slots` as abandoned or not. `is_abandoned` gets its name and the seconds since its last
-    /// event. Returns whether more slots follow.
-    pub(crate) fn check_abandoned(&mut self, slots: Range<u32>, is_abandoned: impl Fn(&str, u32) -> bool) -> bool {
-        let Some(holdings) = &mut self.holdings else { return false };
-
-        for slot in slots {
-            match self.slots.get(slot as usize) {
-                Some(Some(session)) => {
-                    holdings.check_abandoned(slot, &self.recency, |seconds| is_abandoned(&session.name, seconds))
-                }
-                Some(None) => {}
-                None => return false,
-            }
-        }
-        true
-    }
-
-    /// Stops treating a session as abandoned, because an agent claims it again.
-    pub(crate) fn clear_abandoned(&mut self, name: &str) {
-        if let (Some(id), Some(holdings)) = (self.session(name), &mut self.holdings) {
-            holdings.check_abandoned(id.slot, &self.recency, |_| false);
-        }
-    }
-
-    /// Returns the principal of a session that is held, if principals are recorded.
-    pub(crate) fn session_principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
-        Some(&self.holdings.as_ref()?.group(id.slot)?.principal)
-    }
-
-    /// Returns the tick and id of a group's least recently written session other than `except`.
-    pub(crate) fn oldest_session_of_group(
-        &self,
-        group: &SessionGroup,
-        except: Option<SessionId>,
-    ) -> Option<(u64, SessionId)> {
-        let (tick, slot) =
-            self.holdings.as_ref()?.oldest_session_of_group(group.key(), except.map(|id| id.slot), &self.recency)?;
-        Some((tick, self.session_id_for_slot(slot)))
-    }
-
-    /// Returns the session with this tick, if it is the least recently written of all, of its group or of its
-    /// stage.
-    pub(crate) fn eviction_candidate_with_tick(&self, tick: u64) -> Option<SessionId> {
-        let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
-        oldest.or_else(|| Some(self.session_id_for_slot(self.holdings.as_ref()?.eviction_candidate_with_tick(tick)?)))
-    }
-
-    // ── Eviction ──
-
-    /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
-    pub(crate) fn highest_forgotten_arrival(&self) -> u64 {
-        self.forgotten_events().highest_arrival()
-    }
-
-    pub(crate) fn forgotten_events(&self) -> &ForgottenEvents {
-        self.tombstones.forgotten_events()
-    }
-
-    /// Returns an arrival number that no event of a session, buffered or evicted, exceeds.
-    pub(crate) fn newest_arrival(&self) -> u64 {
-        self.changes.newest_tick().max(self.tombstones.highest_evicted_arrival()).max(self.highest_forgotten_arrival())
-    }
-
-    /// Returns the arrival number after which no event was evicted. This visits every session.
-    pub(crate) fn highest_evicted_arrival(&self) -> u64 {
-        let trimmed = self.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
-        trimmed.fold(self.tombstones.highest_evicted_arrival().max(self.highest_forgotten_arrival()), u64::max)
-    }
-
-    /// Evicts at least the events that arrived up to `arrival`. Returns how many sessions that has evicted whole.
-    pub(crate) fn evict_up_to_arrival(&mut self, arrival: u64) -> usize {
-        let (mut shrunk, mut emptied) = (Vec::new(), Vec::new());
-        for (slot, session) in (0..).zip(&mut self.slots) {
-            let Some(Session { buffer, generation, .. }) = session else { continue };
-            let id = SessionId { slot, generation: *generation };
-            if buffer.next_arrival_number(arrival, false).is_none() {
-                emptied.push(id);
-                continue;
-            }
-
-            let held_bytes = buffer.held_bytes();
-            buffer.evict_up_to_arrival(&mut self.pool, arrival);
-            if buffer.held_bytes() != held_bytes {
-                shrunk.push(id);
-            }
-        }
-        shrunk.into_iter().for_each(|id| self.update_principal_usage(id, None, None));
-        emptied.into_iter().filter_map(|id| self.evict(id)).count()
-    }
-
-    /// Raises [`Directory::highest_forgotten_arrival`] to that of an earlier process.
-    pub(crate) fn raise_forgotten_arrival(&mut self, arrival: u64) {
-        self.tombstones.forgotten_events_mut().record_forgotten(arrival);
-    }
-
-    /// Adds what the process that wrote a snapshot had forgotten.
-    pub(crate) fn restore_forgotten_events(&mut self, forgotten: &ForgottenEvents) {
-        self.tombstones.forgotten_events_mut().merge(forgotten);
-    }
-
-    /// Returns the tick and id of the least recently written session.
-    #[must_use]
-    pub(crate) fn oldest(&self) -> Option<(u64, SessionId)> {
-        self.recency.slots_oldest_first().next().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)))
-    }
-
-    /// Returns the tick and id of the least recently written session other than `writer`.
-    #[must_use]
-    pub(crate) fn oldest_except(&self, writer: SessionId) -> Option<(u64, SessionId)> {
-        let mut ids = self.recency.slots_oldest_first().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)));
-        ids.find(|&(_, id)| id != writer)
-    }
-
-    /// Evicts a whole session, and keeps its marks in a tombstone.
-    pub(crate) fn evict(&mut self, id: SessionId) -> Option<EvictionTotals> {
-        let session = self.take_session(id)?;
-        let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
-        let marks = session.buffer.close(&mut self.pool);
-        if self.pool.is_fragmented() {
-            self.defragment(evicted.bytes);
-        }
-        self.tombstones.insert_new(&mut self.pool, session.name, marks);
-        Some(evicted)
-    }
-
-    /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether
-    /// it was buffered.
-    pub(crate) fn erase_session(&mut self, name: &str, timeline: &CursorTimeline) -> bool {
-        let was_held = self.session(name).and_then(|id| self.evict(id)).is_some();
-        if let Some(arrival) = self.tombstone(name).map(Marks::evicted_arrival) {
-            self.tombstones
-                .forgotten_events_mut()
-                .record_erased(arrival, timeline.session_owner_at_arrival(name, arrival));
-        }
-        self.tombstones.remove(&mut self.pool, name);
-        // The cache may also have blocks from before an eviction of the session.
-        self.block_cache.clear();
-        was_held
-    }
-
-    /// Evicts a session's lowest events until `bytes` bytes are freed or no event is left. Returns the number evicted.
-    pub(crate) fn trim_lowest(&mut self, id: SessionId, bytes: usize) -> usize {
-        let evicted =
-            session_in_slot(&mut self.slots, id).map_or(0, |session| session.buffer.trim_lowest(&mut self.pool, bytes));
-        self.update_principal_usage(id, None, None);
-        evicted
     }
 
     // ── Lookup ──
