@@ -38,7 +38,9 @@ pub(crate) mod fanout;
 pub(crate) mod filter;
 pub(crate) mod frames;
 mod history;
+mod http_requests;
 pub(crate) mod ingest;
+mod iteration_phases;
 pub(crate) mod lapsed_claims;
 pub(crate) mod mail;
 pub(crate) mod mail_dispatch;
@@ -63,8 +65,8 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
-    Admits, ClientIdentity, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict,
-    WebSocketClose, WebSocketRules, Work,
+    ClientIdentity, ConnId, CoreId, Ending, Flow, Group, Message, MovedState, Post, Response, Verdict, WebSocketClose,
+    WebSocketRules, Work,
 };
 use crate::limits::Limits;
 use crate::ops::cell_report::KeyReport;
@@ -76,30 +78,24 @@ use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
-use crate::protocol::transport_binding::Binding;
 use crate::protocol::{Protocol, Refused, Request, SessionRateQuery};
-use crate::wire::http1::chunk::StreamFraming;
-use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
-use crate::relay::cell_access::check_http_read;
 use crate::relay::cell_connections::{CellAdmission, CellConnections};
 use crate::relay::client_commands::ClientCommands;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::erase::{Erasures, UnusedHistoryLink};
 use crate::relay::event::Parser;
-use crate::relay::frames::discovery;
-use crate::relay::history::{HistoryRequest, HistoryRequests};
+use crate::relay::history::HistoryRequests;
+use crate::relay::ingest::Ingest;
 use crate::relay::ingest::allowance::PublishAllowances;
 use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
-use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_ITERATION, PostParseOutcome, backpressure};
 pub(crate) use crate::relay::mail::RelayMail;
 use crate::relay::mail::{OwnerInput, RelayMailQueue};
 use crate::relay::mail_dispatch::cluster::CoreCluster;
 use crate::relay::owner::Owner;
 use crate::relay::owner::store::Store;
-use crate::relay::replay::large_pages::LARGE_PAGE_POLL_INTERVAL;
 use crate::relay::session_affinity::Affinity;
 // Exported for `benches/buffer.rs`.
 pub use crate::relay::directory::Directory;
@@ -107,12 +103,11 @@ use crate::relay::fanout::Fanout;
 use crate::relay::fanout::consumers::REASON_SHUTDOWN;
 use crate::relay::fanout::describe;
 pub(crate) use crate::relay::shared::Shared;
-use crate::relay::stream_params::SubscriptionLimits;
 use crate::relay::websocket::clients::WebSocketClients;
 use crate::relay::websocket::flow_control::FlowControl;
 use crate::relay::websocket::message_handling;
 use crate::relay::websocket::reserve::OperatorReserve;
-use crate::relay::websocket::roster::{ConnectionLists, ListRequest};
+use crate::relay::websocket::roster::ConnectionLists;
 
 #[cfg(fuzzing)]
 pub use {cursor::fuzzing::fuzz_cursor, history::fuzzing::fuzz_history_token};
@@ -213,258 +208,8 @@ impl Relay {
         self.shared = shared;
     }
 
-    /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
-    #[inline(never)]
-    fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
-        let store = self.owner.store();
-        let may_merge = |owner| {
-            store.accepts_merged_posts() && backpressure::owner_admission_level(out, owner) == Admits::Everything
-        };
-        let client_of = |conn| out.out().client_report(conn);
-        let PostParseOutcome { refused, empty, largest } =
-            self.ingest.parse_posts(&self.shared, store, &mut self.parser, &may_merge, &client_of);
-        let out = out.outbox();
-        self.inflow.record_processed_bytes(largest);
-        while let Some(body) = self.ingest.take_parsed_body() {
-            out.recycle_body(body);
-        }
-        for conn in empty {
-            out.respond(conn, ingest::accepted_response(0));
-        }
-        for (conn, code, response) in refused {
-            if let Some(code) = code {
-                self.metrics.rejected.increment(code.into());
-            }
-            out.respond(conn, response);
-        }
-    }
-
     fn store(&self) -> &Store {
         self.owner.store()
-    }
-
-    /// Handles a request. Without a principal, the client has full access.
-    fn serve_http_request(
-        &mut self,
-        out: &mut dyn Post<RelayMail>,
-        conn: ConnId,
-        endpoint: ActivityEndpoint,
-        request: &Request<'_>,
-        principal: Option<&Principal>,
-    ) -> Verdict {
-        match endpoint {
-            ActivityEndpoint::Discovery => {
-                let document = discovery::discovery_document(self.store().advertisement(&self.shared.limits));
-                let granted = principal.map(|principal| endpoints::granted_commands_header(request, principal));
-                Verdict::Respond(json_response(200, granted.into_iter().collect(), document.into_bytes()))
-            }
-            ActivityEndpoint::Publish => {
-                let home = self.ingest.take_publisher_home_core(conn);
-                if self.affinity.move_to_owner_core(out.outbox(), conn, home, None) {
-                    return Verdict::Defer;
-                }
-                self.commands.on_request(out.out(), conn, request.is_foreign);
-                if self.shared.cell.is_some() && history::is_for_copy(request.target) && !request.is_foreign {
-                    self.commands.expect_copied_commands(conn);
-                }
-                out.outbox().count_body_as_waiting(conn, ACTIVITY.group);
-                endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
-            }
-            // The response begins once the owners have registered the subscription.
-            ActivityEndpoint::Stream => {
-                let (shared, consumers, now) = (&self.shared, self.fanout.consumers(), out.out().now());
-                let spec = endpoints::build_subscription(shared, consumers, conn, now, request, principal);
-                match spec.and_then(|spec| {
-                    check_http_read(shared, request, &spec.filter, Some(&spec.from), principal).map(|()| spec)
-                }) {
-                    Ok(spec) => {
-                        if self.affinity.move_subscriber(out.outbox(), &self.shared, &self.clients, conn, &spec, None) {
-                            return Verdict::Defer;
-                        }
-
-                        self.affinity.count_subscriber_on_this_core(conn);
-                        self.fanout
-                            .add_consumer(conn, Binding::Stream(StreamFraming::for_version(request.head.version)));
-                        self.subscribe(out.outbox(), conn, spec);
-                        Verdict::Later
-                    }
-                    Err(response) => Verdict::Respond(response),
-                }
-            }
-            ActivityEndpoint::Socket => self.accept_websocket(out, conn, request),
-            // The response is sent once every core has listed its connections.
-            ActivityEndpoint::Connections => {
-                self.lists.queue_request(conn, ListRequest::Connections, None);
-                Verdict::Later
-            }
-            ActivityEndpoint::Viewers => {
-                let (counts, is_in_cluster) = (&self.shared.counts.viewers, self.cluster.is_some());
-                Verdict::Respond(viewers::viewers_response(counts, request.target, principal, is_in_cluster))
-            }
-            ActivityEndpoint::Erase => {
-                match self.erasures.begin(out.out(), &self.shared, self.owner.store(), conn, request.target, principal)
-                {
-                    Ok(mail) => {
-                        self.sent.push_back(mail);
-                        Verdict::Later
-                    }
-                    Err(response) => Verdict::Respond(response),
-                }
-            }
-            ActivityEndpoint::History | ActivityEndpoint::Questions => {
-                let limits = SubscriptionLimits::from_limits(&self.shared.limits);
-                let (shared, target) = (&self.shared, request.target);
-                let check = |read: HistoryRequest| {
-                    check_http_read(shared, request, read.filter(), None, principal)
-                        .map(|()| read.within_cell(shared.cell.as_ref(), target))
-                };
-                let parsed = match endpoint {
-                    ActivityEndpoint::History if erase::asks_for_erasable_names(target) => {
-                        self.erasures.parse_listing(shared, self.owner.store(), target, principal)
-                    }
-                    ActivityEndpoint::History => {
-                        HistoryRequest::parse(target, limits, principal, shared.cell.is_some()).and_then(check)
-                    }
-                    _ => {
-                        HistoryRequest::parse_questions_query(target, limits, principal, shared.control).and_then(check)
-                    }
-                };
-                match parsed {
-                    Ok(request) => {
-                        self.request_history(conn, request);
-                        Verdict::Later
-                    }
-                    Err(response) => Verdict::Respond(response),
-                }
-            }
-        }
-    }
-
-    fn accept_websocket(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, request: &Request<'_>) -> Verdict {
-        if let Err(response) = self.store().check_available() {
-            return Verdict::Respond(response);
-        }
-
-        match endpoints::upgrade_to_websocket(&self.websocket_rules, request) {
-            Ok(upgrade) => {
-                self.clients.add(conn, out.out().time_of_day());
-                let hello_due = out.out().now().after(self.shared.limits.hello_time);
-                out.outbox().arm(conn, hello_due);
-                Verdict::Upgrade(upgrade)
-            }
-            Err(response) => Verdict::Respond(response),
-        }
-    }
-}
-
-/// The phases of `on_iteration`, in order. A large event takes milliseconds to parse, buffer or deliver, so once an
-/// iteration has handled one, it skips the remaining parsing and buffering.
-impl Relay {
-    fn parse_input(&mut self, out: &mut dyn Post<RelayMail>) {
-        let mut budget = PARSE_BYTES_PER_ITERATION;
-        while self.flow.has_deferred_messages() && !self.inflow.has_processed_large_item() && budget > 0 {
-            self.parse_deferred_message(out, &mut budget);
-        }
-        if self.ingest.has_posts_to_parse() && !self.inflow.has_processed_large_item() {
-            self.parse_posts(out);
-        }
-    }
-
-    /// Sends subscriptions, events, commands and queries to the cores that handle them.
-    fn send_requests_to_owners(&mut self, out: &mut dyn Post<RelayMail>) {
-        // Subscriptions must reach the owners before events that were read after them.
-        self.send_outgoing_mail(out);
-        if self.ingest.has_batches_to_send() {
-            self.send_post_batches(out);
-        }
-        self.flush_websocket_events(out);
-        while let Some((conn, post)) = self.ingest.pop_command_post() {
-            self.commands.continue_post(out.outbox(), &self.shared, &self.metrics, conn, post);
-        }
-        // Commands follow the events, because an event may make the claim that routes a command.
-        if self.commands.has_unsent() {
-            self.commands.flush(&mut self.sent);
-        }
-        let subscriptions =
-            |conn| self.fanout.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
-        self.lists.advance_list_requests(&mut self.sent, &self.clients, &subscriptions);
-        if self.histories.can_start_request() {
-            self.histories.start_waiting_requests(
-                out.outbox(),
-                &mut self.sent,
-                &self.shared.owners,
-                self.owner.timeline(),
-            );
-        }
-        self.send_outgoing_mail(out);
-    }
-
-    /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's fan-out.
-    fn process_owner_inputs(&mut self, out: &mut dyn Post<RelayMail>) {
-        let now = out.out().now();
-        if !self.inflow.has_processed_large_item() {
-            self.owner.set_time(now, out.out().time_of_day());
-            let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
-            self.inflow.record_processed_bytes(largest);
-        }
-        if self.owner.question_maintenance_deadline().is_some_and(|due| due.is_due(now)) {
-            self.owner.maintain_questions(out.out());
-        }
-        self.send_outgoing_mail(out);
-    }
-
-    /// Queues the classes' pending frames, and then the heartbeats, whose cursors must not overtake those frames.
-    fn flush_consumers(&mut self, out: &mut dyn Post<RelayMail>) {
-        self.fanout.flush_delivery_classes(out.outbox());
-        self.fanout.send_heartbeats(out.outbox(), &mut self.sent);
-    }
-
-    /// Withdraws the claims of disconnected clients, and enforces the session limit.
-    fn end_claims_and_enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(conn) = self.fanout.pop_disconnected_consumer() {
-            self.on_client_disconnected(out.out(), conn);
-            self.clients.on_disconnecting(conn);
-        }
-        // A withdrawal must not overtake the event that made the claim.
-        self.flush_websocket_events(out);
-        if !self.clients.is_idle() {
-            self.clients.withdraw_scheduled_claims(&mut self.sent);
-        }
-        self.enforce_session_limit(out);
-        if self.owner.has_evictions_to_report() {
-            self.owner.report_evictions(out.out());
-        }
-        self.send_outgoing_mail(out);
-    }
-
-    /// Renews the work budget, reports the backlog, and resumes the parked WebSockets that may publish again.
-    fn prepare_next_iteration(&mut self, out: &mut dyn Post<RelayMail>) {
-        // The budget is renewed here because `on_mail` already spends from it before the next `on_iteration`.
-        self.inflow.begin_iteration();
-        self.fanout.renew_ending_budget();
-        self.report_backlog(out.outbox());
-        self.resume_parked_websockets(out);
-        self.paused_reads_check_at =
-            self.owner.has_paused_reads().then(|| out.out().now().after(LARGE_PAGE_POLL_INTERVAL));
-
-        if self.store().awaits_commit(|| !self.ingest.is_idle()) {
-            out.outbox().report_pending_commit();
-        }
-    }
-
-    /// Returns whether another iteration can make progress without new input.
-    fn has_runnable_work(&self, out: &dyn Post<RelayMail>) -> bool {
-        let has_input =
-            !self.inflow.is_empty() || self.flow.has_deferred_messages() || self.ingest.has_posts_to_parse();
-        let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start_request();
-        let has_commands = self.commands.has_unsent() || self.ingest.has_command_posts();
-        let has_cleanup = self.fanout.has_ending_subscriptions() || !self.clients.is_idle();
-        if has_input || has_work || has_commands || has_cleanup || self.lists.has_work() {
-            return true;
-        }
-        // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
-        let is_blocked = self.ingest.has_batches_to_send() || self.flow.has_parked_connections();
-        is_blocked && self.websocket_admission_level(out) == Admits::Everything
     }
 }
 
