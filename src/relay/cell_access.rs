@@ -1,6 +1,6 @@
 //! Refuses the requests, subscriptions and events that name a key of another cell, or a moving key
 //! (`docs/reference/cells.md`). `cell_connections.rs` applies a new map to the open connections, and
-//! `unowned_keys.rs` limits the reads that name no key.
+//! `withheld_keys.rs` limits the reads that name no key.
 //!
 //! Only a client's input is checked, so a relay of a cluster keeps every record that another relay has accepted.
 
@@ -20,7 +20,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::shared::Shared;
 use crate::relay::stream_params;
-use crate::relay::unowned_keys::keys_of_filter;
+use crate::relay::withheld_keys::keys_of_filter;
 
 const MOVING: &str = "the key is moving to another cell; retry later";
 const RESERVED_TYPE: &str = "type: only `aep-relay move` may publish an event of this type";

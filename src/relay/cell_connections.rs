@@ -24,7 +24,7 @@ use crate::relay::fanout::consumers::random_retry_ms;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::message::ClosingNotice;
 use crate::relay::ingest::IngestFence;
-use crate::relay::unowned_keys::keys_of_filter;
+use crate::relay::withheld_keys::keys_of_filter;
 
 /// The time between two steps of applying a map.
 const STEP_INTERVAL: Duration = Duration::from_millis(2);

@@ -55,10 +55,10 @@ mod sibling_connections;
 #[cfg(test)]
 mod simulation;
 pub(crate) mod stream_params;
-mod unowned_keys;
 mod viewer_counts;
 mod viewers;
 pub(crate) mod websocket;
+mod withheld_keys;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,7 +27,7 @@ use crate::relay::fanout::delivery_class::{ClassId, ClassKey, EventOrigin};
 use crate::relay::frames::{EventArrival, FrameEncoder};
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::mail::{FanoutBatch, SubRef};
-use crate::relay::unowned_keys::UnownedKey;
+use crate::relay::withheld_keys::UnownedKey;
 
 #[derive(Debug, Clone, Copy)]
 struct IndividualMatch {

@@ -25,7 +25,7 @@ use crate::relay::frames::{FrameEncoder, append_frame, cursor, message};
 use crate::relay::mail::SubRef;
 use crate::relay::mail::replay_page::{Page, PageItem, SessionGapState};
 use crate::relay::replay::visibility;
-use crate::relay::unowned_keys::UnownedKey;
+use crate::relay::withheld_keys::UnownedKey;
 use crate::wire::http1::chunk::StreamFraming;
 
 /// A page's frames are queued in pieces of about this size, which fit in shared delivery blocks. A longer piece would

@@ -37,7 +37,7 @@ use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
 use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
 use crate::relay::read_rate;
 use crate::relay::stream_params::{self, SubscriptionLimits};
-use crate::relay::unowned_keys::names_its_keys;
+use crate::relay::withheld_keys::names_its_keys;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, ObjectWriter};
 use crate::wire::rfc3339;

@@ -25,7 +25,7 @@ use crate::relay::mail::{RelayMail, RelayMailQueue};
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::closing_rules::{Question, RESPONSE};
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
-use crate::relay::unowned_keys::is_unowned_session;
+use crate::relay::withheld_keys::is_unowned_session;
 use crate::wire::json::{self, ObjectWriter};
 
 /// The shortest time between two sweeps, each of which visits all questions.

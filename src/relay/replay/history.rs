@@ -23,7 +23,7 @@ use crate::relay::mail::history::{
     EventListing, HistoryItems, HistoryQuery, HistoryTarget, SessionListing, SessionSummary, add_item_if_fits,
     render_event,
 };
-use crate::relay::unowned_keys::is_unowned_session;
+use crate::relay::withheld_keys::is_unowned_session;
 use crate::wire::json::ObjectWriter;
 
 /// The most sessions that a listing asks the store for at a time.

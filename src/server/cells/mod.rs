@@ -1,12 +1,12 @@
 //! Keeps a cell map from hiding events (`docs/reference/cells.md`).
 //!
 //! `map_check` refuses a new map that takes away a key with events. That cannot cover a start with any map, a key that
-//! is assigned without its copy, or an event that arrives during the check. `unowned_keys` therefore reports the events
-//! of other cells' keys, however they came about. Both search the store from their own threads.
+//! is assigned without its copy, or an event that arrives during the check. `unowned_key_monitor` therefore reports the
+//! events of other cells' keys, however they came about. Both search the store from their own threads.
 
 mod map_check;
 mod stored_keys;
-mod unowned_keys;
+mod unowned_key_monitor;
 
 use std::borrow::Cow;
 use std::io;
@@ -39,7 +39,7 @@ impl CellGuard {
         metrics: Arc<CoreMetrics>,
     ) -> io::Result<Option<Self>> {
         let Some(cell) = config.cell.clone() else { return Ok(None) };
-        let monitor = unowned_keys::start(StoredKeys::new(config, poster.clone()), cell, metrics)?;
+        let monitor = unowned_key_monitor::start(StoredKeys::new(config, poster.clone()), cell, metrics)?;
         Ok(Some(Self { store: StoredKeys::new(config, poster), monitor }))
     }
 

@@ -10,7 +10,7 @@ use crate::relay::fanout::subscription::{self, SubscriptionFootprint, Subscripti
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::GrantList;
 use crate::relay::query_warnings::QueryWarnings;
-use crate::relay::unowned_keys::names_its_keys;
+use crate::relay::withheld_keys::names_its_keys;
 
 /// A subscription before it is registered: what the client asks for, and the client's limits.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct SubscriptionSpec {
     /// The rates that limit the replay. `None` for a client without a principal.
     pub(crate) read_limit: Option<ReadLimit>,
     pub(crate) is_anonymous: bool,
-    /// Whether the relay has a map, and the request has named every key that it can match (`relay/unowned_keys.rs`).
+    /// Whether the relay has a map, and the request has named every key that it can match (`relay/withheld_keys.rs`).
     pub(crate) names_its_keys: bool,
 }
 

@@ -1,5 +1,5 @@
 //! Records the events that a subscription matches but does not get, because the cell does not own their key
-//! (`relay/unowned_keys.rs`). The current map decides for each event, so a new map applies to a running replay too.
+//! (`relay/withheld_keys.rs`). The current map decides for each event, so a new map applies to a running replay too.
 //!
 //! A cursor moves past such events, so its subscription gets a gap notice:
 //!
@@ -14,7 +14,7 @@ use crate::ops::cells::key_of_session;
 use crate::relay::cursor::GapReason;
 use crate::relay::fanout::consumers::Consumers;
 use crate::relay::mail::SubRef;
-use crate::relay::unowned_keys::UnownedKey;
+use crate::relay::withheld_keys::UnownedKey;
 
 /// What has been withheld from this core's subscriptions. It is empty on a relay without a map.
 #[derive(Debug, Default)]
