@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::base::time::Now;
 use crate::engine::service::{ConnId, HttpError, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
-use crate::ops::metrics;
+use crate::ops::metrics::{self, CoreMetrics, RejectionCode};
 use crate::protocol::body::{BodyKind, BodyRejection};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
@@ -144,7 +144,7 @@ pub(super) fn granted_commands_header(
 }
 
 /// Checks the version, content type and size of `POST /events`, and asks the engine to read the body.
-pub(super) fn check_publish_request(bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
+pub(super) fn check_publish_request(metrics: &CoreMetrics, bytes_max: usize, head: &RequestHead<'_>) -> Verdict {
     if !head.field("aep-version").is_none_or(is_known_version) {
         return Verdict::Respond(json_response(426, Vec::new(), &b"{\"versions\":[\"0.1\"]}"[..]));
     }
@@ -154,7 +154,7 @@ pub(super) fn check_publish_request(bytes_max: usize, head: &RequestHead<'_>) ->
             Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
         }
         Err(BodyRejection::TooLarge) => {
-            Verdict::Respond(refusal::http_error_response(HttpError::BodyTooLarge(bytes_max)))
+            Verdict::Respond(reject_request(metrics, Refused::Http(HttpError::BodyTooLarge(bytes_max))))
         }
     }
 }
@@ -213,8 +213,12 @@ fn is_known_version(version: &[u8]) -> bool {
     version.strip_prefix(b"0.").is_some_and(|minor| !minor.is_empty() && minor.iter().all(u8::is_ascii_digit))
 }
 
-/// Builds the response for a request that the gateway or the engine has refused.
-pub(super) fn rejection_response(refused: Refused) -> Response {
+/// Builds the response for a refused request, and counts the request as a rejected batch if its body is too large.
+pub(super) fn reject_request(metrics: &CoreMetrics, refused: Refused) -> Response {
+    if matches!(refused, Refused::Http(HttpError::BodyTooLarge(_))) {
+        metrics.rejected.increment(RejectionCode::PayloadTooLarge);
+    }
+
     // Only `POST /events` has a body that can time out.
     if matches!(refused, Refused::Http(HttpError::Timeout)) {
         let detail = "AEP_BODY_TIME: timed out while receiving the request, so none of its events was published; \

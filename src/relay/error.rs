@@ -54,6 +54,7 @@ impl From<ErrorCode> for RejectionCode {
             ErrorCode::InvalidJson => Self::InvalidJson,
             ErrorCode::ControlRequiresDuplex => Self::ControlRequiresDuplex,
             ErrorCode::TooManyEvents => Self::TooManyEvents,
+            ErrorCode::EventTooLarge => Self::PayloadTooLarge,
             ErrorCode::NotGranted => Self::Unauthorized,
             ErrorCode::WrongCell => Self::WrongCell,
             _ => Self::InvalidEvent,

@@ -42,7 +42,7 @@ impl Relay {
                     self.commands.expect_copied_commands(conn);
                 }
                 out.outbox().count_body_as_waiting(conn, ACTIVITY.group);
-                endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
+                endpoints::check_publish_request(&self.metrics, self.shared.limits.body_bytes_max, request.head)
             }
             // The response begins once the owners have registered the subscription.
             ActivityEndpoint::Stream => {

@@ -253,7 +253,7 @@ impl Protocol for Relay {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        endpoints::rejection_response(refused)
+        endpoints::reject_request(&self.metrics, refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {

@@ -57,6 +57,8 @@ fn event_over_max_payload_is_refused_and_larger_batches_are_split() {
     let mut agent = Ws::connect_with_role(&relay, "emitter", "e");
     agent.send_text(&over);
     agent.expect_error("payload-too-large");
+    assert_eq!(relay.metric_sum("rejected", "payload-too-large"), 2);
+    assert_eq!(relay.metric_sum("rejected", "invalid-event"), 0);
     let batch = events("s", 0..1000);
     relay.publish(&batch);
     let largest = [sized(event("s", 1000), 64_512), sized(command_event("control.cancel", "s"), 64_512)];

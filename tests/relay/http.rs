@@ -602,6 +602,7 @@ fn a_body_may_be_as_large_as_the_limit_and_no_larger() {
     let detail = relay.post_event(padded(1001)).expect_error(413, "payload-too-large");
     assert!(detail["detail"].as_str().unwrap().contains("AEP_MAX_BODY"), "the detail names the limit: {detail}");
     Http::send_on_new_connection(&relay, chunked(&padded(1001))).1.expect_error(413, "payload-too-large");
+    assert_eq!(relay.metric_sum("rejected", "payload-too-large"), 2);
 }
 
 #[test]

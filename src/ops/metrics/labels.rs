@@ -187,7 +187,7 @@ labels! {
         InvalidEvent => "invalid-event",
         /// A command by POST.
         ControlRequiresDuplex => "control-requires-duplex",
-        /// The body is too large.
+        /// The body is too large, or an event is too large for NATS.
         PayloadTooLarge => "payload-too-large",
         /// The batch has too many events.
         TooManyEvents => "too-many-events",
