@@ -49,6 +49,8 @@ const PAGES_NAMED_BY_RELEASES: &[&str] = &[
     "docs/reference/aep-load.md",
     "docs/reference/answers.md",
     "docs/reference/benchmarks.md",
+    "docs/reference/cells.md",
+    "docs/reference/chats.md",
     "docs/reference/cluster.md",
     "docs/reference/configuration.md",
     "docs/reference/device-relay.md",
@@ -127,7 +129,7 @@ fn links_to_missing_files_or_headings_do_not_resolve() {
 
 #[test]
 fn pages_that_the_code_and_its_messages_name_exist() {
-    // `releases.rs` reads the manuals of earlier releases.
+    // `releases.rs` reads the manual of the latest release.
     let files = ["src", "perf", "benches", "tests", ".ci", ".github"].into_iter().flat_map(files_under);
     let files = files.filter(|path| !["tests/sessions/releases.rs", file!()].contains(&path.as_str()));
     let mut found = 0;
