@@ -13,7 +13,7 @@
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::checksum::ERASED_SUM;
-use super::erased_space::record_erased_event;
+use super::erased_space::OverwrittenBytes;
 use super::index::{EventIndex, session_row};
 use super::index_blocks::IndexBlock;
 use super::limits::STEP_BYTES;
@@ -97,25 +97,26 @@ impl Erasure {
     }
 }
 
-/// Deletes a session's row, and records the rest of the work.
+/// Deletes a session's row, and records the rest of the work. Returns that row, if there was one.
 pub(super) fn hide_session(
     connection: &Connection,
     index: &mut EventIndex,
     name: &str,
     owner_at: impl Fn(u64) -> OwnerId,
-) -> HistoryResult<()> {
+) -> HistoryResult<Option<StoredSession>> {
     index.index_session(connection, name)?;
-    if let Some(session) = session_row(connection, name)? {
+    let hidden = session_row(connection, name)?;
+    if let Some(session) = &hidden {
         let (key, core) = owner_at(session.last_arrival());
         let [remaining, last_arrival, key] =
             [session.digest.event_count(), session.last_arrival(), key].map(u64::cast_signed);
         let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
         connection.execute(replace, params![session.id, remaining, last_arrival, key, core])?;
-        index.delete_session(connection, &session)?;
+        index.delete_session(connection, session)?;
     }
 
     index.names_mut().request_scrub();
-    Ok(())
+    Ok(hidden)
 }
 
 /// Returns whether an erased session may have had an event above both `lowest` and its owner's `read_until`.
@@ -170,10 +171,15 @@ impl PendingErasure {
     }
 
     /// Overwrites some events. Short sessions share a step, because each step waits for the disk.
-    pub(super) fn run_step(mut self, connection: &Connection, index: &mut EventIndex) -> HistoryResult<RemovedAmount> {
+    pub(super) fn run_step(
+        mut self,
+        connection: &Connection,
+        index: &mut EventIndex,
+        overwritten: &mut OverwrittenBytes,
+    ) -> HistoryResult<RemovedAmount> {
         let (mut amount, mut step_bytes) = (RemovedAmount::default(), 0);
         loop {
-            amount = amount + self.overwrite_next_events(connection, index, &mut step_bytes)?;
+            amount = amount + self.overwrite_next_events(connection, index, overwritten, &mut step_bytes)?;
             step_bytes += PROGRESS_BYTES;
             match Self::load_next(connection, Some(self.session))? {
                 Some(next) if self.remaining == 0 && step_bytes < STEP_BYTES => self = next,
@@ -187,12 +193,13 @@ impl PendingErasure {
         &mut self,
         connection: &Connection,
         index: &mut EventIndex,
+        overwritten: &mut OverwrittenBytes,
         step_bytes: &mut u64,
     ) -> HistoryResult<RemovedAmount> {
         let amount = match index.blocks(connection).first_index_block(self.session, ScanOrder::After(None))? {
-            Some(block) => Some(self.overwrite_indexed_events(connection, index, &block, step_bytes)?),
+            Some(block) => Some(self.overwrite_indexed_events(connection, index, &block, overwritten, step_bytes)?),
             None if self.remaining == 0 || self.searched >= self.last_arrival => None,
-            None => Some(self.overwrite_unindexed_events(connection, index)?),
+            None => Some(self.overwrite_unindexed_events(connection, index, overwritten)?),
         };
 
         // NULL marks the erasure as finished.
@@ -208,6 +215,7 @@ impl PendingErasure {
         connection: &Connection,
         index: &mut EventIndex,
         block: &IndexBlock,
+        overwritten: &mut OverwrittenBytes,
         step_bytes: &mut u64,
     ) -> rusqlite::Result<RemovedAmount> {
         let mut places = index.blocks(connection).delete_block_and_return_entries(self.session, block)?;
@@ -218,7 +226,7 @@ impl PendingErasure {
             // An expired event goes with its segment, for which the erasure waits.
             let mut found = 1;
             if place.arrival > index.bounds().removed {
-                let own = self.overwrite_event(connection, index, place.arrival, Some(place.identity))?;
+                let own = self.overwrite_event(connection, index, place.arrival, Some(place.identity), overwritten)?;
                 amount = amount + own;
                 found = own.events;
                 // The rows of other sessions on the same page are written too.
@@ -240,6 +248,7 @@ impl PendingErasure {
         &mut self,
         connection: &Connection,
         index: &EventIndex,
+        overwritten: &mut OverwrittenBytes,
     ) -> rusqlite::Result<RemovedAmount> {
         let next = self.searched.max(index.bounds().removed) + 1;
         let mut amount = RemovedAmount::default();
@@ -248,7 +257,7 @@ impl PendingErasure {
         if let Some((first, _)) = index.segments().tables().range(..=next).next_back() {
             for row in next_rows_to_remove(connection, &format!("event_{first}"), next.cast_signed())? {
                 self.searched = row.row_id.cast_unsigned();
-                amount = amount + self.overwrite_event(connection, index, self.searched, None)?;
+                amount = amount + self.overwrite_event(connection, index, self.searched, None, overwritten)?;
             }
         }
         Ok(amount)
@@ -260,6 +269,7 @@ impl PendingErasure {
         index: &EventIndex,
         arrival: u64,
         identity: Option<i64>,
+        overwritten: &mut OverwrittenBytes,
     ) -> rusqlite::Result<RemovedAmount> {
         let Some((first, _)) = index.segments().tables().range(..=arrival).next_back() else {
             return Ok(RemovedAmount::default());
@@ -276,7 +286,7 @@ impl PendingErasure {
         let select = format!("SELECT length(json) FROM event_{first} WHERE arrival = ?1");
         let bytes =
             connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| read_u64_column(row, 0))?;
-        record_erased_event(connection, *first, bytes)?;
+        overwritten.add_event(*first, self.session, bytes);
         Ok(RemovedAmount { events: 1, bytes })
     }
 }

@@ -4,6 +4,7 @@
 
 use super::HistoryDatabase;
 use super::erase::{OwnerId, PendingErasure, hide_session, may_have_erased_unread_events};
+use super::erased_space::OverwrittenBytes;
 use super::rows::{HistoryResult, RemovalCause};
 
 impl HistoryDatabase {
@@ -17,7 +18,11 @@ impl HistoryDatabase {
         let session = self.in_read_transaction(|database| database.reader().session(name))?;
 
         if self.erasure.is_needed(session.as_ref()) {
-            self.commit_removal(|database| hide_session(&database.connection, &mut database.index, name, owner_at))?;
+            let hidden = self
+                .commit_removal(|database| hide_session(&database.connection, &mut database.index, name, owner_at))?;
+            if let Some(hidden) = hidden {
+                self.retention.on_session_hidden(&hidden);
+            }
             self.index.clear_row_cache();
             self.erasure.on_session_hidden();
         }
@@ -77,10 +82,18 @@ impl HistoryDatabase {
 
     /// Overwrites some events of erased sessions. Returns whether there was work.
     pub(super) fn overwrite_next_erased_events(&mut self) -> HistoryResult<bool> {
-        let Some(erasure) = PendingErasure::load_next(&self.connection, None)? else { return Ok(false) };
-        let amount = self.commit_removal(|database| erasure.run_step(&database.connection, &mut database.index))?;
+        let Some(erasure) = PendingErasure::load_next(&self.connection, None)? else {
+            self.retention.forget_hidden_sessions();
+            return Ok(false);
+        };
+        let (amount, deductions) = self.commit_removal(|Self { connection, index, retention, .. }| {
+            let mut overwritten = OverwrittenBytes::default();
+            let amount = erasure.run_step(connection, index, &mut overwritten)?;
+            let group_of = |session| retention.group_of_hidden_session(session);
+            Ok((amount, overwritten.move_to_erased_shares(connection, group_of)?))
+        })?;
         self.add_removed_amount(RemovalCause::Erasure, amount);
-        self.retention.on_erased_events_overwritten();
+        self.retention.on_erased_events_overwritten(&deductions);
         Ok(true)
     }
 

@@ -23,14 +23,17 @@ mod eviction_choice;
 mod fair_eviction;
 mod principal_usage;
 
+use std::collections::HashMap;
+
 use rusqlite::Connection;
 
 use super::arrival_chunks::delete_chunks;
 use super::erase::delete_expired_erasures;
+use super::erased_space::ShareDeduction;
 use super::index::{EventIndex, ZONE_ARRIVALS};
 use super::limits::{RetentionLimits, STEP_BYTES};
 use super::questions::StoreRemoval;
-use super::rows::{HistoryResult, RemovalCause, RemovedAmount, clamp_to_i64};
+use super::rows::{HistoryResult, RemovalCause, RemovedAmount, SessionRowId, StoredSession, clamp_to_i64};
 use super::segments::{ROW_BYTES, UnsavedAge, next_rows_to_remove};
 pub(crate) use eviction_choice::Eviction;
 use fair_eviction::Thinning;
@@ -65,6 +68,8 @@ pub(super) struct Retention {
     /// The work that has been done since that check began.
     work_bytes: u64,
     totals: GroupTotals,
+    /// The group's key of each session that is being erased, as long as that group's shares include the session.
+    hidden_sessions: HashMap<SessionRowId, u64>,
     last_heaviest: Option<u64>,
     last_removal: StoreRemoval,
 }
@@ -95,8 +100,22 @@ impl Retention {
         self.overdue_bytes > limits.target_segment_bytes() / 2
     }
 
-    /// Counts a step of an erasure.
-    pub(super) fn on_erased_events_overwritten(&mut self) {
+    /// Remembers the group of a session whose erasure has begun with a commit.
+    pub(super) fn on_session_hidden(&mut self, session: &StoredSession) {
+        self.hidden_sessions.insert(session.id, session.principal);
+    }
+
+    pub(super) fn group_of_hidden_session(&self, session: SessionRowId) -> Option<u64> {
+        self.hidden_sessions.get(&session).copied()
+    }
+
+    pub(super) fn forget_hidden_sessions(&mut self) {
+        self.hidden_sessions = HashMap::new();
+    }
+
+    /// Counts a committed step of an erasure, and applies its deductions to the groups' totals.
+    pub(super) fn on_erased_events_overwritten(&mut self, deductions: &[ShareDeduction]) {
+        deductions.iter().for_each(|deduction| self.totals.deduct(*deduction));
         self.on_work_done(STEP_BYTES);
     }
 

@@ -15,7 +15,9 @@ use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::Retention;
 use crate::limits::SessionKind;
-use crate::store::history::erased_space::{ERASED_KEY, Measurement, SHARE_BYTES_MAX, may_have_erased_events};
+use crate::store::history::erased_space::{
+    ERASED_KEY, Measurement, SHARE_BYTES_MAX, ShareDeduction, may_have_erased_events,
+};
 use crate::store::history::rows::{HistoryResult, read_u64_column};
 use crate::store::history::segments::{ROW_BYTES, Segments};
 
@@ -34,7 +36,8 @@ pub(super) struct GroupTotal {
 /// The sums of the table `share` by group. They leave out the erased events' share.
 ///
 /// Invariant: the sums cover exactly the committed shares of the segments in `counted`. A transaction subtracts a
-/// segment before it changes its shares, and a later step counts it again. A rollback therefore needs no repair.
+/// segment before it changes its shares, and a later step counts it again. An erasure's deductions are instead applied
+/// after their commit. A rollback therefore needs no repair.
 #[derive(Debug, Default)]
 pub(super) struct GroupTotals {
     by_key: HashMap<u64, GroupTotal>,
@@ -78,14 +81,23 @@ impl GroupTotals {
         }
 
         for (key, bytes) in segment_shares(connection, segment)? {
-            match self.by_key.get_mut(&key) {
-                Some(total) if total.bytes > bytes => total.bytes -= bytes,
-                _ => _ = self.by_key.remove(&key),
-            }
-            self.has_changed = true;
+            self.deduct(ShareDeduction { segment, key, bytes });
         }
         self.counted.remove(&segment);
         Ok(())
+    }
+
+    /// Subtracts bytes from a group's sum, if their segment has been counted.
+    pub(super) fn deduct(&mut self, ShareDeduction { segment, key, bytes }: ShareDeduction) {
+        if !self.counted.contains(&segment) {
+            return;
+        }
+
+        match self.by_key.get_mut(&key) {
+            Some(total) if total.bytes > bytes => total.bytes -= bytes,
+            _ => _ = self.by_key.remove(&key),
+        }
+        self.has_changed = true;
     }
 
     /// Returns the kind of a group. Once one of a principal's groups is known to be ordinary, that decides both.
@@ -121,6 +133,8 @@ impl Retention {
         connection: &Connection,
         first: u64,
     ) -> rusqlite::Result<()> {
+        // The new shares leave out the hidden sessions, whose bytes must not be deducted a second time.
+        self.forget_hidden_sessions();
         self.delete_shares(connection, first)?;
         connection.execute_batch(&format!(
             "INSERT INTO share SELECT {first}, coalesce(principal, {ERASED_KEY}), sum(bytes)
@@ -129,7 +143,8 @@ impl Retention {
         ))
     }
 
-    /// Deletes a segment's shares. Any other change to the groups' shares must follow this in the same transaction.
+    /// Deletes a segment's shares. Except for an erasure's deduction, any other change to the groups' shares must
+    /// follow this in the same transaction.
     pub(super) fn delete_shares(&mut self, connection: &Connection, first: u64) -> rusqlite::Result<()> {
         self.totals.subtract_segment(connection, first)?;
         connection.prepare_cached("DELETE FROM share WHERE segment = ?1")?.execute([first.cast_signed()]).map(drop)

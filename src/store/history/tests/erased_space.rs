@@ -4,7 +4,7 @@ use super::eviction_choice::{begin_eviction, publish_segments};
 use super::fair_eviction::{SMALL, check_totals_equal_shares, publish};
 use super::*;
 use crate::store::history::erased_space::ERASED_KEY;
-use crate::store::history::retention::ThinningStage;
+use crate::store::history::retention::{ThinningStage, next_outdated_segment};
 
 const EVENT_BYTES: usize = 1900;
 /// The number of quiet users, and of the customer's sessions.
@@ -71,6 +71,95 @@ impl SharedHistory {
         assert!(!self.database.take_found_damaged_event_flag());
         check_totals_equal_shares(&mut self.database);
     }
+}
+
+/// Checks that measuring every closed segment again changes no share, and that the totals agree with the shares.
+#[track_caller]
+fn check_shares_are_exact(database: &mut HistoryDatabase) {
+    let shares = |database: &HistoryDatabase| -> Vec<[i64; 3]> {
+        let mut select = database.connection.prepare("SELECT * FROM share ORDER BY 1, 2").unwrap();
+        select.query_map([], |row| Ok([row.get(0)?, row.get(1)?, row.get(2)?])).unwrap().map(Result::unwrap).collect()
+    };
+    check_totals_equal_shares(database);
+    let recorded = shares(database);
+
+    database.connection.execute_batch("UPDATE segment SET is_measured = 0").unwrap();
+    while database.measure_next_segment_usage().unwrap() {}
+
+    assert_eq!(recorded, shares(database));
+}
+
+#[test]
+fn an_erasure_updates_the_shares_without_measuring_a_segment_even_through_failed_commits() {
+    let cases: [(PrincipalOf, PrincipalOf, &str); 4] = [
+        (OWN_TOKENS, OWN_TOKENS, ""),
+        (OWN_TOKENS, |user| 1 + user % USERS, ""),
+        (OWN_TOKENS, |user| 1 + user % USERS, "~live"),
+        (OWN_TOKENS, MAIN_TOKEN, ""),
+    ];
+    for (quiet_principal, customer_principal, suffix) in cases {
+        let mut history = SharedHistory::new(quiet_principal, customer_principal, suffix);
+        history.begin_erasure();
+        let database = &mut history.database;
+
+        while database.is_erasing() {
+            database.set_commits_failing(true);
+            database.run_removal_step().unwrap_err();
+            database.set_commits_failing(false);
+            database.run_removal_step().unwrap();
+        }
+
+        assert_eq!(next_outdated_segment(&database.connection), Ok(None));
+        check_shares_are_exact(database);
+    }
+}
+
+#[test]
+fn the_shares_become_exact_after_a_restart_or_a_measurement_during_an_erasure() {
+    let disturbances: [fn(&mut HistoryDatabase); 2] = [
+        |database| {
+            database.retention = Retention::default();
+            database.discard_memory_state();
+        },
+        |database| {
+            database.connection.execute_batch("UPDATE segment SET is_measured = 0").unwrap();
+            while database.measure_next_segment_usage().unwrap() {}
+        },
+    ];
+    for disturb in disturbances {
+        let mut database = history_with_two_sessions_of_one_principal();
+        assert_eq!(database.begin_erasure_with_default_owner("erased"), Ok(true));
+
+        disturb(&mut database);
+        database.enforce_limits(0).unwrap();
+
+        check_shares_are_exact(&mut database);
+    }
+}
+
+#[test]
+fn an_erasure_that_finds_a_damaged_share_has_the_segment_measured_again() {
+    for bytes in [1, i64::MAX] {
+        let mut database = history_with_two_sessions_of_one_principal();
+        database.connection.execute("UPDATE share SET bytes = ?1", [bytes]).unwrap();
+        database.retention = Retention::default();
+        database.enforce_limits(0).unwrap();
+
+        assert_eq!(database.erase_session_to_completion("erased"), Ok(true));
+
+        check_shares_are_exact(&mut database);
+    }
+}
+
+/// Returns a measured history in which every segment has a little of the session `erased`, and more of `kept`.
+fn history_with_two_sessions_of_one_principal() -> HistoryDatabase {
+    let mut database = HistoryDatabase::in_memory(SMALL);
+    for _ in 0..30 {
+        publish(&mut database, ("erased", 1), 1000, 0);
+        publish(&mut database, ("kept", 1), 9000, 0);
+    }
+    database.enforce_limits(0).unwrap();
+    database
 }
 
 #[test]
@@ -209,7 +298,7 @@ fn the_size_limit_holds_while_erasures_keep_outdating_every_segment() {
         if number % 10 == 0 {
             database.begin_erasure_with_default_owner(&format!("short-{number}")).unwrap();
         }
-        // This is the effect of erasing a session that has one small event in each segment.
+        // An erasure has this effect if it overlaps a measurement, and has one small event in each segment.
         database.connection.execute_batch("UPDATE segment SET is_measured = min(is_measured, 1)").unwrap();
 
         assert!(database.file_and_used_bytes().unwrap().1 <= SMALL.file_bytes_max() + SMALL.bytes / 16);
