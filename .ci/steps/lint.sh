@@ -11,7 +11,7 @@ lint_scripts() {
     steps python node_packages node_clients
     "$AEP_PYTHON" -m ruff check --no-cache
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py \
-        docs/examples/chat/*.py .ci/book/*.py
+        docs/examples/chat/*.py .ci/*.py .ci/book/*.py
     local modules=$PWD/target/ci/axe/node_modules
     NODE_PATH=$modules "$modules/.bin/eslint" -c src/web/eslint.config.cjs src/web perf/peers perf/benchmarks
     "$modules/.bin/tsc" -p src/web
@@ -20,7 +20,7 @@ lint_scripts() {
         perf/benchmarks/chats.mjs
     npm run --prefix src/web/library --silent format:check
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
-        --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs perf/benchmarks/conversations.mjs
+        --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs
     # The browser's types would hide Bun's direct streams.
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --lib esnext --typeRoots "$modules/@types" --types bun perf/peers/bun-crowd.mjs

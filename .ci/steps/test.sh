@@ -51,12 +51,16 @@ marked() {
 }
 
 # nextest FILTER ARGUMENT…: runs the tests that match a nextest filter, each in its own process. It omits measurements,
-# and the tests of unpublished data if that is absent. It fails if no test matches.
+# and the tests of unpublished data if that is absent. It fails if no test matches. It keeps the JUnit report in
+# $test_reports, even after a failure.
 nextest() {
-    local omitted='a measurement'
+    local omitted='a measurement' report=target/nextest/default/junit.xml status=0
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || omitted+='|needs unpublished test data'
     omitted=$(marked "$omitted")
-    with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $omitted" "${@:2}"
+    rm -f "$report"
+    with_test_build 3600 cargo nextest run --locked --filterset "($1) and not $omitted" "${@:2}" || status=$?
+    [ ! -s "$report" ] || mv "$report" "$(mktemp "${test_reports:?}/${current_step:?}.XXXXXX.xml")"
+    return "$status"
 }
 
 # run_suite SUITE [NAME…]: runs the tests of a suite whose names contain a NAME, whether or not they are ignored.
@@ -96,7 +100,7 @@ ignored_tests() {
     [ ! -e "$AEP_TEST_SHARED/PUBLIC_ONLY" ] || skipped "the tests that need unpublished data"
     local matching
     matching=$(marked 'needs a coding agent|needs Firefox|needs --features load')
-    nextest "not ($matching or $longest_tests)" --run-ignored only
+    nextest "not ($matching or $longest_tests)" --run-ignored only --partition "slice:${CI_SLICE:-1/1}"
 }
 
 long_tests() {

@@ -19,11 +19,37 @@ defaults:
     shell: bash
 
 jobs:
+  # .ci/run defines the shards, so that they always add up to its two parts.
+  plan:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      shards: ${{ steps.list.outputs.shards }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - id: list
+        run: |
+          shards=$(bash .ci/run --shards)
+          echo "shards=$shards" >>"$GITHUB_OUTPUT"
+
   linux:
+    needs: plan
     strategy:
       fail-fast: false
       matrix:
-        command: [bash .ci/run, bash .ci/run extended]
+        include: ${{ fromJSON(needs.plan.outputs.shards) }}
+    env:
+      CACHED_PATHS: |
+        /usr/local/cargo/registry
+        /usr/local/cargo/.crates*
+        /usr/local/cargo/bin/cargo-deb
+        /usr/local/cargo/bin/cargo-semver-checks
+        target/debug
+        target/release
+        target/*-linux-musl
+        target/ci/clippy
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
@@ -42,12 +68,30 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - name: Prepare Git and Rust
+      # A cache is found only with the compressor that wrote it, so zstd must not be installed later.
+      - name: Prepare Git, Rust and zstd
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           rustup toolchain install nightly --profile minimal
-      - run: ${{ matrix.command }}
+          apt-get update
+          apt-get install --yes --no-install-recommends zstd
+      # The cache saves building the dependencies. Only the main branch writes it, and a release does not read it.
+      - id: cache
+        if: github.ref_type != 'tag'
+        uses: actions/cache/restore@v5
+        with:
+          path: ${{ env.CACHED_PATHS }}
+          key: ${{ matrix.step }}-${{ hashFiles('Cargo.*', '.cargo/*', '.ci/steps/*', '.github/workflows/ci.yml') }}
+      - run: bash .ci/run "$STEP"
+        env:
+          STEP: ${{ matrix.step }}
+          CI_SLICE: ${{ matrix.slice }}
+      - if: github.ref == 'refs/heads/main' && steps.cache.outputs.cache-hit != 'true'
+        uses: actions/cache/save@v5
+        with:
+          path: ${{ env.CACHED_PATHS }}
+          key: ${{ steps.cache.outputs.cache-primary-key }}
 
   macos:
     runs-on: macos-15
@@ -61,6 +105,7 @@ jobs:
       - name: Start a relay, query it and stop it
         run: cargo +1.95 test --locked --doc
 
+  # This job builds the released files, so it must use no cache.
   package:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
@@ -76,6 +121,7 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 20
+          package-manager-cache: false
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
