@@ -1,4 +1,5 @@
 // An application's database in memory. Like a real one, it keeps only a record's JSON text.
+import { copyJson } from "./copy-json.mjs";
 
 /** @typedef {NonNullable<ConstructorParameters<typeof import("aep-relay-client/publisher").ChatPublisher>[0]["store"]>} Store */
 
@@ -23,5 +24,5 @@ export class JsonStore {
 
 /** Returns a copy of messages with only the members that the AI SDK defines. @param {any[]} messages @returns {any[]} */
 export function contentOf(messages) {
-  return JSON.parse(JSON.stringify(messages.map(({ id, role, metadata, parts }) => ({ id, role, metadata, parts }))));
+  return copyJson(messages.map(({ id, role, metadata, parts }) => ({ id, role, metadata, parts })));
 }

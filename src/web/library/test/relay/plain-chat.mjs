@@ -1,4 +1,5 @@
 // The AI SDK's chat without a framework, for any version of the SDK.
+import { copyJson } from "./copy-json.mjs";
 
 /**
  * Returns a chat that copies a message when it changes, as React's does.
@@ -9,8 +10,6 @@
 export function createChat(sdk, options, observe = (value) => value) {
   /** @type {import("ai").UIMessage[]} */
   let messages = [];
-  /** @type {<T>(value: T) => T} */
-  const snapshot = (value) => value && JSON.parse(JSON.stringify(value));
   /** @type {import("ai").ChatState<import("ai").UIMessage>} */
   const state = {
     status: "ready",
@@ -21,10 +20,10 @@ export function createChat(sdk, options, observe = (value) => value) {
     set messages(list) {
       messages = [...list];
     },
-    pushMessage: (message) => void (messages = [...messages, snapshot(message)]),
+    pushMessage: (message) => void (messages = [...messages, copyJson(message)]),
     popMessage: () => void (messages = messages.slice(0, -1)),
-    replaceMessage: (index, message) => void (messages = messages.with(index, snapshot(message))),
-    snapshot,
+    replaceMessage: (index, message) => void (messages = messages.with(index, copyJson(message))),
+    snapshot: copyJson,
   };
   return Reflect.construct(sdk.AbstractChat, [{ ...options, state }]);
 }
