@@ -41,16 +41,25 @@ fn encode_flood(by: FloodBinding, events: &[String]) -> Vec<u8> {
     }
 }
 
-fn assert_light_publisher_overtakes_flood(by: FloodBinding, cores: usize) {
+fn assert_light_publisher_overtakes_flood(by: FloodBinding) {
     let _machine = lock_out_other_tests();
+    let floods = (0..FLOODS).map(|index| encode_flood(by, &build_flood_events(&format!("flood-{index}"))));
+    let floods: Vec<Vec<u8>> = floods.collect();
+
+    for cores in [1, 2, 4] {
+        publish_lightly_during_floods(by, &floods, cores);
+    }
+}
+
+fn publish_lightly_during_floods(by: FloodBinding, floods: &[Vec<u8>], cores: usize) {
     let mut relay = Relay::start(|options| {
         options.env("AEP_CORES", cores);
     });
     let mut small = Sse::subscribe(&relay, &[("filter", r#"{"session":"small"}"#)]);
     let mut emitter = Ws::connect_with_role(&relay, "emitter", "little");
     let mut trickling: Vec<Sse> = (0..TRICKLING).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
-    let floods = (0..FLOODS).map(|index| encode_flood(by, &build_flood_events(&format!("flood-{index}"))));
-    let floods: Vec<(Http, Vec<u8>)> = floods
+    let floods: Vec<(Http, &Vec<u8>)> = floods
+        .iter()
         .map(|bytes| match by {
             FloodBinding::Post => (Http::connect(&relay), bytes),
             FloodBinding::WebSocket => (Ws::connect_with_role(&relay, "emitter", "much").into_http(), bytes),
@@ -96,15 +105,11 @@ fn assert_light_publisher_overtakes_flood(by: FloodBinding, cores: usize) {
 #[test]
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
-    for cores in [1, 2, 4] {
-        assert_light_publisher_overtakes_flood(FloodBinding::Post, cores);
-    }
+    assert_light_publisher_overtakes_flood(FloodBinding::Post);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_over_websockets() {
-    for cores in [1, 2, 4] {
-        assert_light_publisher_overtakes_flood(FloodBinding::WebSocket, cores);
-    }
+    assert_light_publisher_overtakes_flood(FloodBinding::WebSocket);
 }
