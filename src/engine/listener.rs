@@ -35,6 +35,8 @@ use crate::engine::poll_token;
 #[cfg(target_os = "linux")]
 use crate::limits::PEER_SILENCE_MAX;
 use crate::ops::platform::is_linux;
+#[cfg(target_os = "linux")]
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// The length of each listener's accept queue. The kernel may allow fewer.
 const BACKLOG: i32 = 4096;
@@ -155,7 +157,7 @@ fn set_inherited_options(socket: &SockRef<'_>) -> io::Result<()> {
     // backlog also stays in the relay, where it is counted, instead of in megabytes of kernel memory.
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     // Detects a vanished peer sooner than the kernel's default of about 15 minutes.
-    socket.set_tcp_user_timeout(Some(PEER_SILENCE_MAX))
+    socket.set_tcp_user_timeout(Some(test_override_or_default("TCP_USER_TIMEOUT", PEER_SILENCE_MAX)))
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -71,7 +71,8 @@ fn the_session_of_a_subscriber_that_vanishes_ends() {
         ip("link set lo up");
         ip("address add 192.0.2.1/32 dev lo");
         let server = Server::start(|options| {
-            _ = options.env("AEP_HOST", "0.0.0.0").env("AEP_REQUIRE_TOKEN", "off").env("AEP_SESSION_GRACE_TIME", 5)
+            options.env("AEP_HOST", "0.0.0.0").env("AEP_REQUIRE_TOKEN", "off").env("AEP_SESSION_GRACE_TIME", 5);
+            options.override_timeout_ms("TCP_USER_TIMEOUT", 3000);
         });
 
         server.open_session_and_subscribe("s", json!({"types": "task.*"}));
@@ -80,6 +81,6 @@ fn the_session_of_a_subscriber_that_vanishes_ends() {
         wait_until("the stream is open", || server.metric_sum("connections", r#"kind="sse""#) == 1);
         ip("address delete 192.0.2.1/32 dev lo");
 
-        wait_with_timeout(Duration::from_secs(170), "the session ends", || server.list_subscriptions().is_empty());
+        wait_with_timeout(Duration::from_secs(60), "the session ends", || server.list_subscriptions().is_empty());
     });
 }

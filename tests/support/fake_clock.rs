@@ -1,11 +1,11 @@
-//! Sets a program's wall clock with `libfaketime`. The monotonic clock is not affected.
+//! Sets a program's wall clock with `libfaketime`, or makes all its clocks run faster.
 
 use std::fs;
 use std::path::PathBuf;
 
 use super::relay::Options;
 
-/// The wall clock of one program.
+/// The wall clock of one program. The monotonic clock is not affected.
 #[derive(Debug)]
 pub struct FakeClock {
     library: PathBuf,
@@ -16,9 +16,7 @@ impl FakeClock {
     /// Returns a clock that shows the real time.
     #[track_caller]
     pub fn new() -> Self {
-        let library =
-            super::require::unwrap_or_panic_with_remedy("libfaketime", "apt install faketime", find_libfaketime());
-        let clock = Self { library, directory: super::scratch_directory("clock") };
+        let clock = Self { library: require_libfaketime(), directory: super::scratch_directory("clock") };
         clock.set_offset_seconds(0);
         clock
     }
@@ -67,6 +65,19 @@ impl Drop for FakeClock {
     fn drop(&mut self) {
         let _left_behind = fs::remove_dir_all(&self.directory);
     }
+}
+
+/// Makes a relay's clocks and timers run `factor` times as fast, so that a fixed timeout ends sooner. The kernel's
+/// timeouts are not affected.
+#[track_caller]
+pub fn accelerate_time(options: &mut Options, factor: u32) -> &mut Options {
+    options.env("LD_PRELOAD", require_libfaketime().display()).env("FAKETIME", format!("+0 x{factor}"));
+    options.env("FAKETIME_DISABLE_SHM", 1).env("FAKETIME_DONT_FAKE_MONOTONIC", 0)
+}
+
+#[track_caller]
+fn require_libfaketime() -> PathBuf {
+    super::require::unwrap_or_panic_with_remedy("libfaketime", "apt install faketime", find_libfaketime())
 }
 
 /// Finds the thread-safe library of Debian's `faketime` package.

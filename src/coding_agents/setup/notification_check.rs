@@ -14,6 +14,7 @@ use crate::coding_agents::notify::delivery_test::{
 };
 use crate::ops::auth::Token;
 use crate::ops::clock::now_ms;
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// A notifier that has lost the relay reconnects within about 10 seconds.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,7 +65,7 @@ fn wait_for_outcome(
         link.publish(build_test_event(command)?.as_bytes(), "application/json")?;
         wait_while(file, &DeliveryStage::Requested, REPEAT_INTERVAL);
     }
-    wait_while(file, &DeliveryStage::Received, DELIVERY_TIMEOUT);
+    wait_while(file, &DeliveryStage::Received, test_override_or_default("TEST_NOTIFICATION", DELIVERY_TIMEOUT));
     Ok(file.read_stage())
 }
 

@@ -577,7 +577,7 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
     const TRUSTED: &str = "[projects.p]\ntrust_level = \"trusted\"\n\
         [[hooks.Stop]]\ncommand = \"aep-relay hook codex\"\n[hooks.state.ours]\ntrusted_hash = \"1\"\n";
 
-    for (change, is_published) in [
+    let cases = [
         (None, false),
         (Some(("hooks.json", "{}".to_owned())), false),
         (Some(("hooks.json", HOOKS.replace("redacted", "metadata"))), false),
@@ -600,7 +600,9 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         (Some(("config.toml", TRUSTED.replace("command =", "# command ="))), false),
         (Some(("config.toml", format!("features.hooks = false\n{TRUSTED}"))), false),
         (Some(("config.toml", format!("model = \"other\"\n{}", TRUSTED.replace('1', "2")))), true),
-    ] {
+    ];
+
+    let check = |change: &Option<(&str, String)>, is_published: bool| {
         let (setup, transcript) = start_fixture();
         write_codex_file(&setup.home, "hooks.json", HOOKS);
         write_codex_file(&setup.home, "config.toml", TRUSTED);
@@ -611,7 +613,7 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         wait_until("the commentary is published", || !published_texts(&setup).is_empty());
         assert_eq!(published_texts(&setup), ["Working"], "{:?}", setup.published_events());
 
-        match &change {
+        match change {
             Some((name, text)) => write_codex_file(&setup.home, name, text),
             None => agent.run_hook(&transcript.hook_input("PreToolUse", "t")),
         }
@@ -622,6 +624,15 @@ fn the_monitor_publishes_text_only_until_the_user_changes_our_hooks() {
         wait_until("the session has ended", || setup.event_types().iter().any(|kind| kind == "session.ended"));
         let expected: &[&str] = if is_published { &["Working", "Later", "/goal Later"] } else { &["Working"] };
         assert_eq!(published_texts(&setup), expected, "{change:?}");
+    };
+
+    // Each case mostly waits for its monitor, which checks once a second.
+    for concurrent_cases in cases.chunks(6) {
+        std::thread::scope(|scope| {
+            for (change, is_published) in concurrent_cases {
+                scope.spawn(|| check(change, *is_published));
+            }
+        });
     }
 }
 

@@ -74,8 +74,14 @@ impl PrivateCaMachine {
         self.machine.start_printed_command(&self.printed, "--to-file")
     }
 
+    fn doctor_command(&self) -> Command {
+        let mut command = self.machine.home.aep_relay_command(&["doctor"]);
+        command.env("SSL_CERT_FILE", "ca.pem");
+        command
+    }
+
     fn run_doctor(&self) -> Output {
-        self.machine.home.aep_relay_command(&["doctor"]).env("SSL_CERT_FILE", "ca.pem").output().unwrap()
+        self.doctor_command().output().unwrap()
     }
 
     fn publish(&self, session: &str, kind: &str) {
@@ -164,7 +170,10 @@ fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
     for message in ["Test notification", "Test notification", "1 run failed"] {
         user.destination.expect_message(message);
     }
-    expect_failure(user.run_doctor(), "notify sends nothing");
+
+    // A notifier that was not told to wait would send its next message within 5 seconds.
+    let checked = user.doctor_command().env("TEST_AEP_TEST_NOTIFICATION_MS", "8000").output().unwrap();
+    expect_failure(checked, "notify sends nothing");
 }
 
 #[test]

@@ -286,12 +286,15 @@ fn sdk_control_commands_reach_their_target_and_are_acknowledged() {
     );
 }
 
-/// Takes 90 seconds, which is the relay's fixed idle timeout.
+/// The relay's fixed idle timeout of 90 seconds takes 15 here.
 #[test]
 #[ignore = "needs Python"]
 fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
     let interpreter = python_with_sdk();
-    let relay = Relay::start_default();
+    let relay = Relay::start(|options| {
+        // The clients keep their usual 10 real seconds to begin.
+        fake_clock::accelerate_time(options, 6).env("AEP_HEAD_TIME", 60).env("AEP_HELLO_TIME", 60);
+    });
     let events = numbered_events("idle", 0..4);
     Program::start(script_command(&interpreter, &relay, "idle.py").env("EVENTS", format!("[{}]", events.join(","))))
         .read_remaining_lines();

@@ -178,7 +178,7 @@ fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
     let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for life in 0..=restarts {
         let mut relay = Relay::start(|options| {
-            options.env("AEP_PORT", address.port());
+            options.env("AEP_PORT", address.port()).env("AEP_RETRY_SPREAD", 0.1);
         });
         let session = format!("life-{life}");
         let events = numbered_events(&session, 0..3);
