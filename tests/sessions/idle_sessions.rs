@@ -81,6 +81,7 @@ fn the_session_of_a_subscriber_that_vanishes_ends() {
         wait_until("the stream is open", || server.metric_sum("connections", r#"kind="sse""#) == 1);
         ip("address delete 192.0.2.1/32 dev lo");
 
-        wait_with_timeout(Duration::from_secs(60), "the session ends", || server.list_subscriptions().is_empty());
+        // A release build ignores the override, and takes 90 seconds to notice.
+        wait_with_timeout(Duration::from_secs(170), "the session ends", || server.list_subscriptions().is_empty());
     });
 }
