@@ -7,6 +7,7 @@ mod damaged_database;
 mod erasure;
 mod failed_writes;
 mod kills_under_load;
+#[cfg(feature = "client")]
 mod released_cells;
 mod released_conversations;
 mod schema_upgrade;
