@@ -36,8 +36,8 @@ pub(crate) struct TailSubscription<'a> {
     pub(crate) filter: String,
     capture: Option<&'a str>,
     pub(crate) ws: bool,
-    /// The beginning of the wanted sessions' names, or empty. A WebSocket and older relays ignore it, so readers must
-    /// check each name with [`has_session_prefix`].
+    /// The beginning of the wanted sessions' names, or empty. The reference relay ignores it, and so does a WebSocket
+    /// of 0.11.0. Readers must therefore check each name with [`has_session_prefix`].
     ///
     /// [`has_session_prefix`]: super::event_attributes::has_session_prefix
     pub(crate) prefix: &'a str,
