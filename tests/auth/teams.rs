@@ -109,7 +109,7 @@ fn assert_history_and_cursors_isolate_teams(home: &AuthRelay, away: &AuthRelay) 
             let received: Vec<_> = body
                 .lines()
                 .filter_map(|line| line.strip_prefix("data: "))
-                .filter(|data| data.contains("seq"))
+                .filter(|data| data.contains(r#""seq":"#))
                 .collect();
             assert_eq!(received, events[own][first..]);
             assert!(!body.contains(&theirs), "{body}");
