@@ -7,6 +7,10 @@
 //! An erasure deducts the same bytes from the share of the session's group. Only memory records that group, so this is
 //! impossible after a restart. It would also be wrong after a measurement, which counts a hidden session as erased. In
 //! both cases the erasure marks the segment's shares as outdated, and retention reads the segment to measure them again.
+//!
+//! Version 0.11.0 erases without changing shares. After a rollback to it and another upgrade, the bytes that it erased
+//! still count for their groups in the segments that were already [`Measurement::Current`], until those are thinned or
+//! expire.
 
 use std::collections::HashMap;
 

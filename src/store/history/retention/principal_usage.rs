@@ -222,7 +222,7 @@ pub(super) fn segment_shares(connection: &Connection, first: u64) -> rusqlite::R
 /// Returns the kind of the sessions that are stored under `key`, judging by the names of the first and the last.
 ///
 /// One name is not enough, because versions up to 0.9.0 store both kinds under the principal's own key. If all sessions
-/// have been erased, the group counts as live until its outdated shares have been measured again.
+/// have been erased, the group counts as live until its shares have been deducted or measured again.
 fn stored_session_kind(connection: &Connection, key: u64) -> rusqlite::Result<SessionKind> {
     for order in ["DESC", "ASC"] {
         // `principal != 0` lets SQLite use the partial index.
