@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 
+#[cfg(feature = "client")]
+use clap::ArgMatches;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
+use clap::{Arg, Command, FromArgMatches, Subcommand};
 
 use super::table::{setting_scope, with_grouped_help};
 use super::{Command as ParsedCommand, SERVE, value_warnings};
