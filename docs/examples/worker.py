@@ -215,7 +215,7 @@ def is_narrower(other: Event) -> bool:
 def listen() -> None:
     """Receive tasks until the stream ends or three heartbeats are missing."""
     url = f"{URL}&worker_id={WORKER_ID}&heartbeat_interval_ms={HEARTBEAT_MS}"
-    url += "&worker_events=own"  # Skip other workers' reports. Older relays ignore it.
+    url += "&worker_events=own"  # Skip other workers' reports.
     if has_connected.is_set():  # Tell the relay that this process has not restarted.
         url += "&resume=" + ",".join(map(str, held.copy()))
     with urlopen(Request(url, headers=HEADERS), timeout=SILENCE_SECONDS) as stream:

@@ -316,11 +316,7 @@ export class RelayClient {
     const selection = selectionOf(query, list === "questions" ? KNOWN_OPTIONS.questions : KNOWN_OPTIONS.page);
     const { limit, before, since, until, digest, signal } = query;
     const parameters = { session, ...selectionParameters(selection), limit, before, since, until, digest };
-    const result = await acceptedBodyOf(await this.#get(path, parameters, signal), (page) => Array.isArray(page[list]));
-    const isForeignItem = (/** @type {Message} */ item) =>
-      isOutsidePrefix(selection, (list === "questions" ? item.event : item).session);
-    if (selection.prefix && result.page[list].some(isForeignItem)) throw new Error(PREFIX_IGNORED);
-    return result;
+    return acceptedBodyOf(await this.#get(path, parameters, signal), (page) => Array.isArray(page[list]));
   }
 
   /** @param {string} path @param {Record<string, unknown>} parameters @param {AbortSignal} [signal] */

@@ -219,7 +219,7 @@ test("a command is acknowledged in a session outside the subscription's prefix",
   assert.equal(client.status.state, "live");
 });
 
-test("if the relay ignores the prefix, no other session reaches the caller", async (context) => {
+test("if the relay ignores a subscription's prefix, no other session reaches the caller", async (context) => {
   await publish(relay, "initech/s", [0], { type: "attention.requested", data: { kind: "permission" } });
   class WithoutPrefix extends WebSocket {
     /** @param {string} text */
@@ -236,18 +236,6 @@ test("if the relay ignores the prefix, no other session reaches the caller", asy
   await reaches("failed");
   assert.deepEqual(received, []);
   assert.match(client.status.reason ?? "", /ignores `prefix`/);
-
-  const realFetch = fetch;
-  context.mock.method(globalThis, "fetch", (/** @type {URL} */ address, /** @type {RequestInit} */ init) => {
-    address.searchParams.delete("prefix");
-    return realFetch(address, init);
-  });
-  for (const request of [
-    () => client.sessions({ prefix }),
-    () => client.questions({ prefix }),
-    () => client.history("initech/s", { prefix }),
-  ])
-    await assert.rejects(request, /ignores `prefix`/);
 });
 
 test("an option that would be ignored is refused", async () => {
