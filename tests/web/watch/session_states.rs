@@ -3,7 +3,9 @@
 //! The environment variable `STATES_SEED` chooses other random sessions.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::time::Duration;
+use std::{fs, thread};
 
 use serde_json::json;
 
@@ -33,6 +35,19 @@ impl Agent {
     fn connect(relay: &Relay, name: &str) -> Self {
         let ws = Ws::connect_with_capabilities(relay, "emitter", name, ACCEPTS);
         Self { ws, operator: Ws::connect_with_role(relay, "consumer", "operator"), session: String::new(), seq: 0 }
+    }
+
+    /// Keeps the connection alive until the result is dropped. The relay suspends the claims of an agent that ignores
+    /// its pings for 90 seconds, and the page then shows that agent as disconnected.
+    fn stay_connected(self) -> Sender<()> {
+        let (sender, dropped) = mpsc::channel();
+        let mut ws = self.ws;
+        thread::spawn(move || {
+            while dropped.recv_timeout(Duration::from_secs(5)) == Err(RecvTimeoutError::Timeout) {
+                ws.sync_with_ping();
+            }
+        });
+        sender
     }
 
     fn begin_session(&mut self, name: &str) {
@@ -202,11 +217,11 @@ fn rows_searches_and_open_sessions_agree_with_a_model_before_and_after_a_reload(
         }
         model.insert(name, state);
     }
+    let [_survivor, victim] = agents.map(Agent::stay_connected);
     check_searches(&mut page, &model);
 
     let seen = format!("{}.every((name) => Object.values(sessionStorage).join().includes(name))", json!(doomed));
     page.wait_until_true("the page has seen the agent connected", &seen);
-    let [_survivor, victim] = agents;
     drop(victim);
     model.extend(doomed.into_iter().map(|name| (name, "disconnected")));
 
