@@ -35,6 +35,13 @@ pub(crate) enum CommandPolicy {
     Copied,
 }
 
+impl CommandPolicy {
+    /// Returns whether the mover of a key has sent the POST.
+    pub(super) const fn is_copy(self) -> bool {
+        matches!(self, Self::Copied)
+    }
+}
+
 /// How an event has arrived.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::relay) enum Transport {

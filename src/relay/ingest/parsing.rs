@@ -137,7 +137,7 @@ impl Ingest {
                 continue;
             }
 
-            if matches!(job.command_policy, CommandPolicy::Copied) {
+            if job.command_policy.is_copy() {
                 job.batches.mark_as_copy();
             }
             let ParsingPost { number, conn, lines, principal, excess_count, batches, mut commands, dismissals, .. } =
@@ -252,44 +252,55 @@ impl ParsingPost {
             };
             on_line(line.len() + 1);
 
-            match parsed {
-                Ok(event) => {
-                    let principal = self.principal.as_deref();
-                    let transport = Transport::Post(self.command_policy);
-                    let publisher = Publisher { conn: ConnName(self.core, self.conn), principal, transport, client_of };
-                    match admit(shared, publisher, &event, self.event_bytes_max) {
-                        Ok(Admitted::Event) => {
-                            if event.is_dismissal() && shared.limits.logs_commands {
-                                self.dismissals.get_or_insert_default().push(event);
-                            }
-
-                            let is_only =
-                                self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
-                            let is_copy = matches!(self.command_policy, CommandPolicy::Copied);
-                            let may_merge = is_only && !is_copy && line.len() < shared.budgets.large_bytes;
-                            if may_merge && merge(self.conn, event, principal) {
-                                return Ok(ParseProgress::Merged);
-                            }
-                            self.batches.push(shared, event, None, principal);
-                        }
-                        Ok(Admitted::Command) => {
-                            let new_post = || Box::new(CommandPost::new(self.principal.clone()));
-                            self.commands.get_or_insert_with(new_post).push(number, event);
-                        }
-                        Err(refusal) => return Err(Refusal { line: Some(number), ..refusal }),
-                    }
+            let event = match parsed {
+                Ok(event) => event,
+                Err(error) if is_skipped(&error, self.kind, line) => {
+                    self.finish_line();
+                    continue;
                 }
-                Err(EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. })) => {}
-                Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
                 Err(error) => return Err(invalid_event_rejection(&error, &self.lines, number)),
-            }
+            };
 
-            self.large = None;
-            self.lines.advance_to_next_line();
+            let principal = self.principal.as_deref();
+            let transport = Transport::Post(self.command_policy);
+            let publisher = Publisher { conn: ConnName(self.core, self.conn), principal, transport, client_of };
+            match admit(shared, publisher, &event, self.event_bytes_max) {
+                Ok(Admitted::Event) => {
+                    if event.is_dismissal() && shared.limits.logs_commands {
+                        self.dismissals.get_or_insert_default().push(event);
+                    }
+
+                    let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
+                    let may_merge =
+                        is_only && !self.command_policy.is_copy() && line.len() < shared.budgets.large_bytes;
+                    if may_merge && merge(self.conn, event, principal) {
+                        return Ok(ParseProgress::Merged);
+                    }
+                    self.batches.push(shared, event, None, principal);
+                }
+                Ok(Admitted::Command) => {
+                    let new_post = || Box::new(CommandPost::new(self.principal.clone()));
+                    self.commands.get_or_insert_with(new_post).push(number, event);
+                }
+                Err(refusal) => return Err(Refusal { line: Some(number), ..refusal }),
+            }
+            self.finish_line();
         }
 
         Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
+
+    #[inline]
+    fn finish_line(&mut self) {
+        self.large = None;
+        self.lines.advance_to_next_line();
+    }
+}
+
+/// Returns whether a line that has failed to parse is only blank.
+fn is_skipped(error: &EventError, kind: BodyKind, line: &[u8]) -> bool {
+    matches!(error, EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. }))
+        || (kind == BodyKind::Lines && is_unicode_blank(line))
 }
 
 /// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.
