@@ -76,7 +76,7 @@ enum AfterWrite {
     Exit,
 }
 
-/// A request that needs the cluster's members or claims.
+/// A request that waits until this relay has joined the cluster, and knows its members and their claims.
 enum ClaimQuery {
     Route(u64),
     Roster(CoreId, RosterQuery),
