@@ -36,7 +36,7 @@ pub(crate) enum CommandPolicy {
 }
 
 impl CommandPolicy {
-    /// Returns whether the mover of a key has sent the POST.
+    /// Returns whether the POST asks to store copies of another cell's events (`copy=1`).
     pub(super) const fn is_copy(self) -> bool {
         matches!(self, Self::Copied)
     }

@@ -254,7 +254,7 @@ impl ParsingPost {
 
             let event = match parsed {
                 Ok(event) => event,
-                Err(error) if is_skipped(&error, self.kind, line) => {
+                Err(error) if is_blank_line_error(&error, self.kind, line) => {
                     self.finish_line();
                     continue;
                 }
@@ -298,7 +298,7 @@ impl ParsingPost {
 }
 
 /// Returns whether a line that has failed to parse is only blank.
-fn is_skipped(error: &EventError, kind: BodyKind, line: &[u8]) -> bool {
+fn is_blank_line_error(error: &EventError, kind: BodyKind, line: &[u8]) -> bool {
     matches!(error, EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. }))
         || (kind == BodyKind::Lines && is_unicode_blank(line))
 }

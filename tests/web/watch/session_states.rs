@@ -37,8 +37,8 @@ impl Agent {
         Self { ws, operator: Ws::connect_with_role(relay, "consumer", "operator"), session: String::new(), seq: 0 }
     }
 
-    /// Keeps the connection alive until the result is dropped. The relay suspends the claims of an agent that ignores
-    /// its pings for 90 seconds, and the page then shows that agent as disconnected.
+    /// Keeps the agent's connection alive until the returned sender is dropped, and closes the operator's. The relay
+    /// suspends the claims of an agent that ignores its pings for 90 seconds, and the page then shows it as disconnected.
     fn stay_connected(self) -> Sender<()> {
         let (sender, dropped) = mpsc::channel();
         let mut ws = self.ws;
