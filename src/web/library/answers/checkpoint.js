@@ -3,7 +3,7 @@
 //
 // The record is the result of all events up to `last`. A stopped turn can still store events that sort before `last`, so
 // the events from `anchor` on are applied again for as long as the relay has them all.
-import { MESSAGE_TYPES, compareTurns } from "./format.js";
+import { MESSAGE_TYPES, UPDATE_TYPE, compareTurns } from "./format.js";
 import { checkMessages } from "./message-import.js";
 
 /**
@@ -21,8 +21,9 @@ import { checkMessages } from "./message-import.js";
  * @property {true} [incomplete] Whether messages were lost before the first save.
  * @property {number} [offlineAt] When the server of the last turn was last answering without the relay, in Unix milliseconds.
  * @property {string} [savedRun] The latest turn whose own server has saved all of its answer.
- * @property {{id: string, epoch: number}[]} [superseded] The latest messages that were removed, edited or answered again,
- * each with the epoch of the turn that did so. The relay may lose that turn before a stopped turn's last save.
+ * @property {{id: string, epoch: number, salvages?: string}[]} [superseded] The latest messages that were removed, edited,
+ * continued or answered again, each with the epoch of the turn that did so. The relay may lose that turn before a stopped
+ * turn's last save. `salvages` is the run of a stopped regeneration whose answer the turn has only copied.
  */
 
 /** Milliseconds of silence after which a turn without an end is no longer expected to store events. */
@@ -64,20 +65,22 @@ export function isAnsweringOffline(checkpoint) {
 export function supersededAfter(events, checkpoint) {
   let superseded = checkpoint?.superseded;
   for (const event of events) {
-    const { parent, removes } = event.data ?? {};
+    const { parent, removes, continues, salvages } = event.data ?? {};
     const ids = Array.isArray(removes) ? [...removes] : [];
     if (parent !== undefined) ids.push(event.type === MESSAGE_TYPES.user ? event.subject : parent);
+    if (event.type === UPDATE_TYPE) ids.push(continues);
     if (!ids.length || !isAfter(event, checkpoint?.last)) continue;
     const { epoch } = keyOf(event);
-    superseded = [...(superseded ?? []), ...ids.map((id) => ({ id, epoch }))].slice(-SUPERSEDED_MAX);
+    superseded = [...(superseded ?? []), ...ids.map((id) => ({ id, epoch, salvages }))].slice(-SUPERSEDED_MAX);
   }
   return superseded;
 }
 
-/** @internal Returns whether a later turn has superseded the message that an event stores, continues or answers again. @param {RelayEvent} event @param {Checkpoint} [checkpoint] */
-export function isSuperseded({ epoch = 0, subject, data }, checkpoint) {
+/** @internal Returns whether a later turn has superseded the message that an event stores, continues or answers again. @param {RelayEvent} event @param {Checkpoint["superseded"]} superseded */
+export function isSuperseded({ epoch = 0, run, subject, data }, superseded = []) {
   const ids = [subject, data?.continues, data?.follows];
-  return checkpoint?.superseded?.some((entry) => entry.epoch > epoch && ids.includes(entry.id)) ?? false;
+  const later = superseded.filter((entry) => entry.epoch > epoch && entry.salvages !== run);
+  return later.some(({ id }) => ids.includes(id));
 }
 
 /** @internal Returns the checkpoint's anchor after `last` has moved to the newest of `events`. @param {RelayEvent[]} events @param {Checkpoint} checkpoint */

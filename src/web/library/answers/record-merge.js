@@ -3,8 +3,8 @@
 //
 // Events are applied to the record by the rules that pages use. The relay's copy never replaces the record, so whatever
 // the relay has lost, the record loses nothing.
-import { currentBranch } from "./branch.js";
 import {
+  anchorAfter,
   anchorIndexIn,
   checkpointOf,
   chooseAnchor,
@@ -15,17 +15,16 @@ import {
   supersededAfter,
 } from "./checkpoint.js";
 import { ConversationTurn } from "./conversation-turn.js";
-import { cutOffIds } from "./cut-off.js";
 import { MESSAGE_TYPES, compareTurns } from "./format.js";
-import { closeMessage, isSameJson, unpackMessages } from "./ui-messages.js";
+import { withOvertakenAnswers } from "./overtaken-answers.js";
+import { contentOf, endsAnswer, eventsOf, isOwnReply, isRestored, transcriptOf, turnOf } from "./record-content.js";
+import { closeMessage, isSameJson } from "./ui-messages.js";
 
 /**
  * @typedef {import("../client/types.js").RelayEvent} RelayEvent
  * @typedef {import("./checkpoint.js").Checkpoint} Checkpoint
  * @typedef {import("./ui-messages.js").ChatMessage} ChatMessage
- * @typedef {import("./ui-messages.js").Transcript} Transcript
  * @typedef {Pick<import("./conversation.js").Conversation, "messages" | "turns" | "hasOlder" | "incomplete">} RelayCopy
- * @typedef {{messages: ChatMessage[], cutOff: string[]}} Content
  */
 
 /**
@@ -46,26 +45,32 @@ export function mergeRecord(record, relay, ownEvents = []) {
   const copy = relay.hasOlder ? undefined : contentOf(relay);
 
   const hasStart = !relay.hasOlder && !relay.incomplete;
-  const { kept, later, isReplayWhole } = chooseEvents(record, checkpoint, turns, ownEvents, hasStart);
-  const start = turnOf(eventsOf({ messages: kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
-  const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...later]);
+  const chosen = chooseEvents(record, checkpoint, turns, ownEvents, hasStart);
+  const start = turnOf(eventsOf({ messages: chosen.kept, cutOff: checkpoint?.cutOff ?? copy?.cutOff ?? [] }));
+  const transcript = isFirstSave && relayHasOwnEvents ? relay : transcriptOf([start, ...chosen.later]);
   const merged = contentOf(transcript);
-  const isOwnTurnSuperseded = ownEvents.some((event) => isSuperseded(event, checkpoint));
-  const content = isOwnTurnSuperseded ? merged : withOvertakenAnswer(merged, ownEvents, turns);
-  const isTailWhole = isReplayWhole && content === merged;
-  if (!checkpoint) keepLongerAnswer(content.messages, saved);
 
-  const incomplete = isFirstSave ? relay.incomplete : checkpoint?.incomplete;
   const last = checkpoint?.last;
   const relayLast = relay.turns.findLast((turn) => turn.events.length)?.events.at(-1);
   const isRelayBehind = last !== undefined && isAfter(last, relayLast && keyOf(relayLast));
+  const ownRun = ownEvents[0]?.run;
+  const superseded = supersededAfter(events, checkpoint);
+  const { isReplay } = chosen;
+  const content = withOvertakenAnswers(merged, { turns, checkpoint, superseded, ownRun, isReplay, isRelayBehind });
+  const isTailWhole = chosen.isReplayWhole && content === merged;
+  if (!checkpoint) keepLongerAnswer(content.messages, saved);
+
+  const incomplete = isFirstSave ? relay.incomplete : checkpoint?.incomplete;
   const isEqual = copy
     ? (incomplete || !relay.incomplete) && isSameJson(copy, content)
     : isTailWhole && relayHasOwnEvents;
   const isInStep = isEqual && !isRelayBehind;
   const newest = events.at(-1);
   const nextLast = newest && isAfter(newest, last) ? keyOf(newest) : last;
-  const ownRun = ownEvents[0]?.run;
+  // The anchor is kept while the relay lacks the record's newest events, so that a later replay applies an earlier
+  // turn's late events. It is dropped if the record gets events that `anchor.events` does not count.
+  const keepsAnchor = checkpoint && isRelayBehind && content === merged && !chosen.hasOvertaken;
+  const keptAnchor = keepsAnchor ? anchorAfter(events, checkpoint) : undefined;
   // The last turn's own server renews `offlineAt` after each merge, for as long as it applies.
   const keepsOfflineAt = nextLast?.run === last?.run && ownRun !== last?.run;
   return {
@@ -73,21 +78,21 @@ export function mergeRecord(record, relay, ownEvents = []) {
     checkpoint: {
       messages: content.messages.length,
       last: nextLast,
-      anchor: isTailWhole || isInStep ? chooseAnchor(events, isTailWhole ? transcript : relay) : undefined,
+      anchor: isTailWhole || isInStep ? chooseAnchor(events, isTailWhole ? transcript : relay) : keptAnchor,
       cutOff: content.cutOff,
       needsRestoration: (!isInStep && content.messages.length > 0) || undefined,
       incomplete: incomplete || undefined,
       offlineAt: keepsOfflineAt ? checkpoint?.offlineAt : undefined,
       savedRun: ownEvents.some(endsAnswer) ? ownRun : checkpoint?.savedRun,
-      superseded: supersededAfter(events, checkpoint),
+      superseded,
     },
   };
 }
 
 /**
  * Returns the saved messages that are kept, and the turns with the events that are applied to them. Those are the events
- * from the anchor on if none of them is missing, and otherwise only the unsaved ones. `isReplayWhole` says that the events
- * from the anchor on give the same messages in the record as on a page.
+ * from the anchor on if none of them is missing (`isReplay`), and otherwise only the unsaved ones. `isReplayWhole` says
+ * that the events from the anchor on give the same messages in the record as on a page.
  * @param {import("./chat-database.js").ChatRecord} record @param {Checkpoint | undefined} checkpoint
  * @param {ConversationTurn[]} turns @param {RelayEvent[]} ownEvents
  * @param {boolean} hasStart Whether `turns` reach back to the conversation's start.
@@ -110,7 +115,7 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents, hasSt
   );
   if (saved.length) for (const event of staleCopiesIn(turns, new Set(unsaved), version)) applied.delete(event);
   const overtaken = overtakenMessages(ownEvents, events, saved, isReplay).filter(
-    (event) => !isAfter(event, checkpoint?.last) && !isSuperseded(event, checkpoint),
+    (event) => !isAfter(event, checkpoint?.last) && !isSuperseded(event, checkpoint?.superseded),
   );
   const later = turns.map(({ events, state, end }) => ({
     events: events.filter((one) => applied.has(one)),
@@ -120,13 +125,10 @@ function chooseEvents({ messages, version }, checkpoint, turns, ownEvents, hasSt
   return {
     kept: isReplay ? saved.slice(0, keptCount) : saved,
     later: [...later, turnOf(overtaken)],
+    hasOvertaken: overtaken.length > 0,
+    isReplay,
     isReplayWhole: isReplay && !unsaved.some(isRestored) && !overtaken.length,
   };
-}
-
-/** @param {RelayEvent} event */
-function isRestored({ data }) {
-  return data?.restores !== undefined || data?.restored !== undefined;
 }
 
 /** Adds the events of one turn. Returns `turns` itself if it has them all. @param {ConversationTurn[]} turns @param {RelayEvent[]} events */
@@ -176,83 +178,6 @@ function overtakenMessages(ownEvents, events, saved, isReplay) {
     const later = events.filter((event) => isAfter(event, keyOf(own)));
     return (!isReplay || later.some(isRestored)) && !later.some(({ data }) => data?.removes?.includes?.(own.subject));
   });
-}
-
-/**
- * Adds what this server has stored of its answer to a restoration that sorts after it, and lacks that. Returns `content`
- * itself if nothing is missing, or if a later action has changed the answer.
- * @param {Content} content @param {RelayEvent[]} ownEvents @param {ConversationTurn[]} turns @returns {Content}
- */
-function withOvertakenAnswer(content, ownEvents, turns) {
-  const index = turns.findIndex(({ run }) => run === ownEvents[0]?.run);
-  const later = index < 0 ? [] : turns.slice(index + 1).flatMap(({ events }) => events);
-  if (!later.some(isRestored)) return content;
-
-  // Only a new user message leaves the answer as it is. It also shows where the answer belongs.
-  const next = later.find((event) => !isRestored(event) && /^(message|x)\./.test(event.type));
-  if (next && (next.type !== MESSAGE_TYPES.user || next.data?.parent !== undefined || next.data?.removes?.length))
-    return content;
-  const nextId = next?.subject ?? nextUserMessage(content.messages, ownEvents)?.id;
-  const count = nextId ? content.messages.findIndex(({ id }) => id === nextId) : content.messages.length;
-  const earlier = content.messages.slice(0, count);
-  const question = ownEvents.find(({ type }) => type === MESSAGE_TYPES.user)?.subject;
-  if (count < 0 || (question && question !== earlier.findLast(({ role }) => role === "user")?.id)) return content;
-
-  const { events, state, end } = turns[index];
-  const start = turnOf(eventsOf({ ...content, messages: earlier }));
-  const rest = turnOf(eventsOf({ ...content, messages: content.messages.slice(count) }));
-  const whole = contentOf(transcriptOf([start, { events: events.filter(isOwnReply), state, end }, rest]));
-  return isSameJson(whole, content) ? content : whole;
-}
-
-/**
- * Returns the first user message after the one that a turn answers or continues. The relay may have lost its event.
- * @param {ChatMessage[]} messages @param {RelayEvent[]} events
- */
-function nextUserMessage(messages, events) {
-  const ids = events.map(({ type, subject, data }) =>
-    type === MESSAGE_TYPES.user ? subject : (data?.follows ?? data?.continues),
-  );
-  const index = messages.findIndex(({ id }) => ids.includes(id));
-  return index < 0 ? undefined : messages.slice(index + 1).find(({ role }) => role === "user");
-}
-
-/** Returns whether an event has a part of its turn's own answer. @param {RelayEvent} event */
-function isOwnReply({ type, data }) {
-  return type === MESSAGE_TYPES.assistant && !data?.salvages;
-}
-
-/** Returns whether a turn stores no more of its answer after this event. @param {RelayEvent} event */
-function endsAnswer(event) {
-  return isOwnReply(event) ? !event.data?.partial : event.type.startsWith("run.") && event.type !== "run.started";
-}
-
-/** Returns events that would store the saved messages. @param {Content} saved @returns {RelayEvent[]} */
-function eventsOf(saved) {
-  const cutOff = new Set(saved.cutOff);
-  return saved.messages.map(({ id, role, parts, metadata }) => {
-    const type = role === "user" ? MESSAGE_TYPES.user : MESSAGE_TYPES.assistant;
-    const data = { parts, metadata, cut_off: cutOff.has(id) };
-    return { id, type, subject: id, data, time: "", source: "", agent: "" };
-  });
-}
-
-/** @param {RelayEvent[]} events @returns {import("./ui-messages.js").StoredTurn} */
-function turnOf(events) {
-  return { events, state: "finished", end: undefined };
-}
-
-/** @param {Transcript["turns"]} turns @returns {Transcript} */
-function transcriptOf(turns) {
-  return { turns, messages: currentBranch(turns.flatMap(({ events }) => events)).messages };
-}
-
-/** Returns what a conversation has if no turn stores any more. @param {Transcript} transcript @returns {Content} */
-function contentOf({ messages, turns }) {
-  const stalled = turns.map(({ events, end }) => ({ events, end, state: /** @type {const} */ ("stalled") }));
-  const unpacked = unpackMessages({ messages, turns: stalled, hasOlder: false }).map(closeMessage);
-  const cutOff = cutOffIds({ messages, turns: stalled });
-  return { messages: unpacked, cutOff: unpacked.flatMap(({ id }) => (cutOff.has(id) ? id : [])) };
 }
 
 /** Without a checkpoint, only its length shows that the saved answer is newer than the relay's. @param {ChatMessage[]} merged @param {ChatMessage[]} saved */

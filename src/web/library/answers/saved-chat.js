@@ -9,15 +9,7 @@
 // offline-saver.js.
 import { pause } from "../client/timing.js";
 import { PAGE_EVENTS, lacksShown } from "./chat-snapshot.js";
-import {
-  OFFLINE_LEASE_MS,
-  anchorAfter,
-  checkpointOf,
-  isAfter,
-  isAnsweringOffline,
-  keyOf,
-  mayStoreMore,
-} from "./checkpoint.js";
+import { OFFLINE_LEASE_MS, checkpointOf, isAfter, isAnsweringOffline, keyOf, mayStoreMore } from "./checkpoint.js";
 import { importMessages, payloadsOf } from "./message-import.js";
 import { assertHasContent } from "./read-grant.js";
 import { mergeRecord } from "./record-merge.js";
@@ -112,14 +104,11 @@ export class SavedChat {
     for (;;) {
       const record = await this.#load();
       const { run, storedEvents } = turn;
-      const before = checkpointOf(record);
       // Without this turn's action, the record may also lack earlier events, which the new checkpoint would skip.
-      if (!storedEvents || before?.last?.run !== run) return;
+      if (!storedEvents || checkpointOf(record)?.last?.run !== run) return;
       const { messages, checkpoint } = mergeRecord(record, NO_EVENTS, storedEvents);
       const offlineAt = checkpoint.savedRun === run ? undefined : Date.now();
-      // Without the anchor, the next merge would skip what the turn before this one has stored late.
-      const anchor = anchorAfter(storedEvents, before);
-      if (await this.#write({ record, messages, checkpoint: { ...checkpoint, anchor, offlineAt } })) return;
+      if (await this.#write({ record, messages, checkpoint: { ...checkpoint, offlineAt } })) return;
     }
   }
 

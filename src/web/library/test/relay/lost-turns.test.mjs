@@ -2,18 +2,30 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { ChatPublisher } from "aep-relay-client/publisher";
-import { backend, endlessAnswer, erase, newStore, publisher, sending, streamOf, textsOf } from "./application.mjs";
-import { calling, saying, startMortalServer, stepOf } from "./steps.mjs";
+import {
+  backend,
+  client,
+  endlessAnswer,
+  erase,
+  newStore,
+  publisher,
+  sending,
+  streamOf,
+  textsOf,
+} from "./application.mjs";
+import { calling, saying, startMortalServer } from "./steps.mjs";
 import { newName, sleep, startProxy, startRelay, until } from "../harness.mjs";
 
 /** @typedef {import("aep-relay-client/publisher").ChatRequest} ChatRequest */
+/** @typedef {"answer" | "first step" | "regeneration"} AnswerKind The last two have both calls in their first step, which only the relay has. */
 
 /**
  * Begins an answer, and waits until the database has its first call. Only the relay has its second call. While
  * `database.isDown`, the answer's server cannot save.
  * @param {{url?: string, heartbeatMs?: number, timeoutMs?: number}} [options] @param {string} [directUrl] The relay, if `url` is a proxy.
+ * @param {AnswerKind} [kind]
  */
-async function beginAnswer(options, directUrl = backend.url) {
+async function beginAnswer(options, directUrl = backend.url, kind = "answer") {
   const [id, store] = [newName(), newStore()];
   /** @type {unknown[]} */
   const errors = [];
@@ -35,11 +47,17 @@ async function beginAnswer(options, directUrl = backend.url) {
     for (const chunk of chunks) await writer.write(chunk);
   };
   let signal = AbortSignal.abort();
-  const { done } = await server.answer(id, sending(), (abortSignal) => ((signal = abortSignal), readable));
-  await write(stepOf(...calling("a", 1)));
-  await until("the first call", () => saved() === "q,output-available");
+  const isRegeneration = kind === "regeneration";
+  if (isRegeneration) await ask(other, id, sending());
+  const request = isRegeneration ? REGENERATION : sending();
+  const { done } = await server.answer(id, request, (abortSignal) => ((signal = abortSignal), readable));
+  await write([{ type: "start-step" }, ...calling("a", 1)]);
+  if (kind === "answer") {
+    await write([{ type: "finish-step" }, { type: "start-step" }]);
+    await until("the first call", () => saved() === "q,output-available");
+  }
   // A step that has not ended is not saved.
-  await write([{ type: "start-step" }, ...calling("b", 2)]);
+  await write(calling("b", 2));
   await until("the second call", async () => (await relayed()) === "q,output-available,output-available");
   const finish = async () => {
     await write([{ type: "finish-step" }, ...saying("end"), { type: "finish", finishReason: "stop" }]);
@@ -60,8 +78,54 @@ async function ask(server, id, request) {
 }
 
 const CALLS = "q,output-available,output-available";
+const WITH_LATE_CALL = `${CALLS},output-available,next,ok`;
 /** @type {ChatRequest} */
 const REGENERATION = { action: { type: "regenerate", id: "q", latest: "q" } };
+
+/**
+ * Stops an answer with a message on another server, while the answer's last call is delayed on its way to the relay. The
+ * other server then loses its connection, until `proxy.isDown` is false.
+ * @param {AnswerKind} [kind]
+ */
+async function overtakeAnswer(kind) {
+  const [slow, proxy] = [await startProxy(backend.url), await startProxy(backend.url)];
+  const options = { url: slow.url, timeoutMs: 600_000 };
+  const answer = await beginAnswer(options, backend.url, kind);
+  const { id, store, database, write, relayed } = answer;
+  slow.losesRequests = database.isDown = true;
+  await write([...calling("c", 3), { type: "finish-step" }]);
+
+  const { readable, writable } = new TransformStream();
+  const server = new ChatPublisher({ ...backend, ...options, url: proxy.url, store });
+  const next = await server.answer(id, sending("next"), () => readable);
+  proxy.isDown = true;
+  proxy.cut();
+  await until("the server notices", () => store.records.get(id).checkpoint.offlineAt);
+
+  const deliverLateCall = async ({ canSave = true } = {}) => {
+    database.isDown = !canSave;
+    slow.losesRequests = false;
+    slow.cut();
+    await until("the late call", async () => (await relayed()) === `${CALLS},output-available,next`);
+  };
+  return { ...answer, proxy, next, deliverLateCall, endNextAnswer: () => streamOf(saying("ok")).pipeTo(writable) };
+}
+
+/**
+ * Stores an answer with the id "answer". The read before its server's last save waits for `openGate`.
+ * @param {string} id @param {import("aep-relay-client/publisher").Store} store @param {object[]} chunks
+ */
+async function answerWithSlowSave(id, store, chunks) {
+  let gate = Promise.resolve();
+  let openGate = () => {};
+  const token = () => gate.then(() => backend.token);
+  const { done } = await new ChatPublisher({ ...backend, store, token }).answer(id, sending(), () => {
+    gate = new Promise((resolve) => (openGate = resolve));
+    return streamOf([{ type: "start", messageId: "answer" }, ...chunks, { type: "finish" }]);
+  });
+  await until("the turn ends", async () => (await client.history(id)).events.at(-1)?.type === "run.finished");
+  return { done, openGate };
+}
 
 // These tests spend most of their time waiting for a timeout, and each has its own chat.
 describe("lost turns", { concurrency: true }, () => {
@@ -261,26 +325,123 @@ describe("lost turns", { concurrency: true }, () => {
   });
 
   test("a save without the relay does not skip the late events of the turn before it", async () => {
-    const [slow, proxy] = [await startProxy(backend.url), await startProxy(backend.url)];
-    const options = { url: slow.url, timeoutMs: 600_000 };
-    const { id, store, database, signal, done, write, saved, relayed } = await beginAnswer(options);
-    slow.losesRequests = database.isDown = true;
-    await write([...calling("c", 3), { type: "finish-step" }]);
-    const { readable, writable } = new TransformStream();
-    const server = new ChatPublisher({ ...backend, ...options, url: proxy.url, store });
-    const next = await server.answer(id, sending("next"), () => readable);
-    await until("the first turn stops", () => signal.aborted);
-    proxy.isDown = true;
-    proxy.cut();
-    await until("the server notices", () => store.records.get(id).checkpoint.offlineAt);
-
-    slow.losesRequests = database.isDown = false;
-    slow.cut();
-    const calls = `${CALLS},output-available`;
-    await until("the late call", async () => (await relayed()) === `${calls},next`);
+    const { deliverLateCall, endNextAnswer, proxy, next, done, saved, relayed } = await overtakeAnswer();
+    await deliverLateCall();
     proxy.isDown = false;
-    await Promise.all([streamOf(saying("ok")).pipeTo(writable), done, next.done]);
-    assert.deepEqual([saved(), await relayed()], [`${calls},next,ok`, `${calls},next,ok`]);
+    await Promise.all([endNextAnswer(), done, next.done]);
+    assert.deepEqual([saved(), await relayed()], [WITH_LATE_CALL, WITH_LATE_CALL]);
+  });
+
+  for (const kind of /** @type {const} */ (["answer", "first step", "regeneration"]))
+    test(`a stopped ${kind} saves its late call while the relay lacks the next answer`, async () => {
+      const { deliverLateCall, endNextAnswer, proxy, next, done, saved, relayed } = await overtakeAnswer(kind);
+      await endNextAnswer();
+      await until("the next answer is saved", () => saved() === `${CALLS},next,ok`);
+      await deliverLateCall();
+      await done;
+      const beforeReconnect = saved();
+      proxy.isDown = false;
+      await next.done;
+      assert.deepEqual([beforeReconnect, saved(), await relayed()], Array(3).fill(WITH_LATE_CALL));
+    });
+
+  test("a late regeneration removes no later message", async () => {
+    const proxy = await startProxy(backend.url);
+    const options = { url: proxy.url, timeoutMs: 600_000 };
+    const { id, store, database, other, done, saved } = await beginAnswer(options, backend.url, "regeneration");
+    proxy.isDown = database.isDown = true;
+    proxy.cut();
+    await erase(id);
+    store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
+    await ask(other, id, sending("second"));
+    await erase(id);
+    await ask(other, id, sending("third"));
+    proxy.isDown = database.isDown = false;
+    await done;
+    assert.equal(saved(), "q,ok,second,ok,third,ok");
+  });
+
+  test("a slow last save undoes no continuation that has changed a part", async () => {
+    const [id, store] = [newName(), newStore()];
+    const other = new ChatPublisher({ ...backend, store });
+    const progress = (/** @type {number} */ data) => ({ type: "data-progress", id: "p", data });
+    const { done, openGate } = await answerWithSlowSave(id, store, [progress(1), ...saying("old")]);
+    const request = /** @type {const} */ ({ action: { type: "continue", id: "answer" } });
+    const continuation = await other.answer(id, request, () => streamOf([progress(2), ...saying("new")]));
+    await continuation.done;
+    await erase(id);
+    openGate();
+    await done;
+    assert.equal(textsOf(store.records.get(id).messages), "q,old,new");
+  });
+
+  test("a slow last save undoes no tool result or denial that the relay has lost", async () => {
+    for (const isRestored of [false, true])
+      for (const approved of [true, false]) {
+        const [id, store] = [newName(), newStore()];
+        const other = new ChatPublisher({ ...backend, store });
+        const asking = { type: "tool-approval-request", toolCallId: "a", approvalId: "may" };
+        const { done, openGate } = await answerWithSlowSave(id, store, [
+          { type: "start-step" },
+          calling("a", 1)[0],
+          asking,
+        ]);
+
+        const result = approved ? calling("a", 1)[1] : { type: "tool-output-denied", toolCallId: "a" };
+        const [, call] = (await other.messages(id))[1].parts;
+        const responses = [{ ...call, state: "approval-responded", approval: { id: "may", approved } }];
+        /** @type {ChatRequest} */
+        const request = { action: { type: "continue", id: "answer", responses } };
+        const continuation = await other.answer(id, request, () => streamOf([result, ...saying("end")]));
+        await continuation.done;
+        await ask(other, id, sending("next"));
+        await erase(id);
+        if (isRestored) await other.restore(id);
+        openGate();
+        await done;
+        for (const messages of [store.records.get(id).messages, await publisher.messages(id)])
+          assert.equal(textsOf(messages), `q,${approved ? "output-available" : "output-denied"},end,next,ok`);
+      }
+  });
+
+  test("a page that opens while the relay lacks the next answer does not lose an unsaved late call", async () => {
+    const { id, other, deliverLateCall, endNextAnswer, proxy, next, done, saved, relayed } = await overtakeAnswer();
+    await endNextAnswer();
+    await until("the next answer is saved", () => saved() === `${CALLS},next,ok`);
+    await other.restore(id);
+    await deliverLateCall({ canSave: false });
+    await done;
+    proxy.isDown = false;
+    await next.done;
+    assert.deepEqual([saved(), await relayed()], [WITH_LATE_CALL, WITH_LATE_CALL]);
+  });
+
+  test("a late call that only the relay has is saved although the next turn's server stays away", async () => {
+    const { id, other, deliverLateCall, endNextAnswer, proxy, next, done, saved } = await overtakeAnswer();
+    await endNextAnswer();
+    await until("the next answer is saved", () => saved() === `${CALLS},next,ok`);
+    await deliverLateCall({ canSave: false });
+    await done;
+    const prompt = await ask(other, id, sending("third"));
+    proxy.isDown = false;
+    await next.done;
+    assert.deepEqual([prompt, saved()], [`${WITH_LATE_CALL},third`, `${WITH_LATE_CALL},third,ok`]);
+  });
+
+  test("a server that counted as dead keeps its calls if only the record has the next turn", async () => {
+    const proxy = await startProxy(backend.url);
+    const options = { url: proxy.url, timeoutMs: 600_000 };
+    const { id, store, database, other, done, finish, saved, relayed } = await beginAnswer(options);
+    proxy.isDown = database.isDown = true;
+    proxy.cut();
+    await erase(id);
+    store.records.get(id).checkpoint.last.time = new Date(0).toISOString();
+    await ask(other, id, sending("next"));
+    await erase(id);
+    await finish();
+    proxy.isDown = database.isDown = false;
+    await done;
+    assert.deepEqual([saved(), await relayed()], [`${CALLS},end,next,ok`, `${CALLS},end,next,ok`]);
   });
 
   test("a lost turn whose server is dead is restored", async () => {
