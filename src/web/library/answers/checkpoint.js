@@ -71,14 +71,17 @@ export function supersededAfter(events, checkpoint) {
     if (event.type === UPDATE_TYPE) ids.push(continues);
     if (!ids.length || !isAfter(event, checkpoint?.last)) continue;
     const { epoch } = keyOf(event);
-    superseded = [...(superseded ?? []), ...ids.map((id) => ({ id, epoch, salvages }))].slice(-SUPERSEDED_MAX);
+    // An answer can be continued many times, and needs only its latest entry.
+    const others = superseded?.filter((entry) => !ids.includes(entry.id) || entry.salvages !== salvages) ?? [];
+    superseded = [...others, ...ids.map((id) => ({ id, epoch, salvages }))].slice(-SUPERSEDED_MAX);
   }
   return superseded;
 }
 
-/** @internal Returns whether a later turn has superseded the message that an event stores, continues or answers again. @param {RelayEvent} event @param {Checkpoint["superseded"]} superseded */
-export function isSuperseded({ epoch = 0, run, subject, data }, superseded = []) {
-  const ids = [subject, data?.continues, data?.follows];
+/** @internal Returns whether a later turn has superseded a message that an event stores, continues, answers again or replaces with an answer. @param {RelayEvent} event @param {Checkpoint["superseded"]} superseded */
+export function isSuperseded({ type, epoch = 0, run, subject, data }, superseded = []) {
+  const replaced = type === MESSAGE_TYPES.assistant ? data?.removes : undefined;
+  const ids = [subject, data?.continues, data?.follows, replaced].flat();
   const later = superseded.filter((entry) => entry.epoch > epoch && entry.salvages !== run);
   return later.some(({ id }) => ids.includes(id));
 }

@@ -40,8 +40,8 @@ export function withOvertakenAnswers(merged, merge) {
 }
 
 /**
- * Returns the turns before the record's last one whose answer may have ended after the last one was saved. Without a
- * replay, a merge skips their events. Other servers' turns count only if the relay lacks the newest events.
+ * Returns the earlier turns whose answer may have ended after the record's last turn was saved. Without a replay, a
+ * merge skips their events. Other servers' turns count only if the relay lacks the newest events.
  * @param {Merge} merge
  */
 function skippedTurns({ turns, checkpoint, ownRun, isRelayBehind }) {
@@ -71,7 +71,7 @@ function withOvertakenAnswer(content, turn, { turns, ownRun }, isSkipped) {
   const next = later.find((event) => !isCopy(event) && /^(message|x)\./.test(event.type));
   if (next && (next.type !== MESSAGE_TYPES.user || next.data?.parent !== undefined || next.data?.removes?.length))
     return content;
-  // Without a later message, the relay may come from a backup, and the record is newer than its last turn.
+  // The relay may come from a backup. Only a later user message shows where another server's answer belongs.
   if (!next && run !== ownRun) return content;
 
   const nextId = next?.subject ?? nextUserMessage(content.messages, events)?.id;
@@ -83,12 +83,12 @@ function withOvertakenAnswer(content, turn, { turns, ownRun }, isSkipped) {
   const start = turnOf(eventsOf({ ...content, messages: earlier }));
   const rest = turnOf(eventsOf({ ...content, messages: content.messages.slice(count) }));
   const whole = contentOf(transcriptOf([start, { events: events.filter(isOwnReply), state, end }, rest]));
-  const undoesAction = undoesContinuation(earlier.at(-1), whole.messages) || dropsUserMessage(content, whole, events);
+  const undoesAction = shortensAnswer(earlier.at(-1), whole.messages) || dropsUserMessage(content, whole, events);
   return undoesAction || isSameJson(whole, content) ? content : whole;
 }
 
 /**
- * Returns whether a regeneration's events remove a user message that is newer than they are.
+ * Returns whether a regeneration's events remove a user message that their `removes` does not list.
  * @param {Content} before @param {Content} after @param {RelayEvent[]} events
  */
 function dropsUserMessage(before, after, events) {
@@ -97,21 +97,19 @@ function dropsUserMessage(before, after, events) {
 }
 
 /**
- * Returns whether `messages` have the saved answer without its last parts, or without one of its tool results. A turn that
- * the relay has lost may have added those.
+ * Returns whether `messages` have the saved answer without its last parts, or without one of its tool results. Another
+ * server may have salvaged those, or added them in a continuation that `superseded` no longer lists.
  * @param {ChatMessage | undefined} saved @param {ChatMessage[]} messages
  */
-function undoesContinuation(saved, messages) {
+function shortensAnswer(saved, messages) {
   const answer = messages.findLast(({ id }) => id === saved?.id);
   if (!saved || !answer) return false;
 
   const isShorter = answer.parts.length < saved.parts.length;
   if (isShorter && answer.parts.every((part, index) => isSameJson(part, saved.parts[index]))) return true;
 
-  const answeredCalls = (/** @type {ChatMessage} */ { parts }) =>
-    parts.filter((part) => hasRun(part) || part.state === "output-denied").map(({ toolCallId }) => toolCallId);
-  const kept = new Set(answeredCalls(answer));
-  return answeredCalls(saved).some((id) => !kept.has(id));
+  const keptCalls = new Set(answer.parts.filter(hasRun).map(({ toolCallId }) => toolCallId));
+  return saved.parts.some((part) => hasRun(part) && !keptCalls.has(part.toolCallId));
 }
 
 /**

@@ -1,5 +1,5 @@
 // @ts-check
-// Converts between a record's messages and the events that would store them.
+// Classifies a turn's stored events, and converts between a record's messages and the events that would store them.
 import { currentBranch } from "./branch.js";
 import { cutOffIds } from "./cut-off.js";
 import { MESSAGE_TYPES } from "./format.js";
@@ -36,12 +36,12 @@ export function eventsOf(saved) {
   });
 }
 
-/** @internal @param {RelayEvent[]} events @returns {import("./ui-messages.js").StoredTurn} */
+/** @internal Returns a finished turn with these events. @param {RelayEvent[]} events @returns {import("./ui-messages.js").StoredTurn} */
 export function turnOf(events) {
   return { events, state: "finished", end: undefined };
 }
 
-/** @internal @param {Transcript["turns"]} turns @returns {Transcript} */
+/** @internal Returns turns with the messages of their current branch. @param {Transcript["turns"]} turns @returns {Transcript} */
 export function transcriptOf(turns) {
   return { turns, messages: currentBranch(turns.flatMap(({ events }) => events)).messages };
 }

@@ -17,7 +17,7 @@ import { calling, saying, startMortalServer } from "./steps.mjs";
 import { newName, sleep, startProxy, startRelay, until } from "../harness.mjs";
 
 /** @typedef {import("aep-relay-client/publisher").ChatRequest} ChatRequest */
-/** @typedef {"answer" | "first step" | "regeneration"} AnswerKind The last two have both calls in their first step, which only the relay has. */
+/** @typedef {"answer" | "first step" | "regeneration"} AnswerKind With "first step" and "regeneration", both calls are in the first step, and only the relay has them. */
 
 /**
  * Begins an answer, and waits until the database has its first call. Only the relay has its second call. While
