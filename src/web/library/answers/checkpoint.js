@@ -78,9 +78,9 @@ export function supersededAfter(events, checkpoint) {
   return superseded;
 }
 
-/** @internal Returns whether a later turn has superseded a message that an event stores, continues, answers again or replaces with an answer. @param {RelayEvent} event @param {Checkpoint["superseded"]} superseded */
+/** @internal Returns whether a later turn has superseded a message that this event stores, continues, answers again or replaces. @param {RelayEvent} event @param {Checkpoint["superseded"]} superseded */
 export function isSuperseded({ type, epoch = 0, run, subject, data }, superseded = []) {
-  const replaced = type === MESSAGE_TYPES.assistant ? data?.removes : undefined;
+  const replaced = type === MESSAGE_TYPES.assistant && !data?.salvages ? data?.removes : undefined;
   const ids = [subject, data?.continues, data?.follows, replaced].flat();
   const later = superseded.filter((entry) => entry.epoch > epoch && entry.salvages !== run);
   return later.some(({ id }) => ids.includes(id));

@@ -53,6 +53,14 @@ test("a late regeneration keeps its call although it replaces a denied one", asy
   assert.equal(await saveLate({ saved: [...first, ...turnOf(3, question("next"))], own }), "q,Axz,next");
 });
 
+test("a late answer is saved although another turn has salvaged the same regeneration", async () => {
+  const first = turnOf(1, question("q"), answer("A", []));
+  const salvage = answer("B", [call("x")], { parent: "q", removes: ["A"], salvages: "r2" });
+  const own = turnOf(3, salvage, question("b"), answer("C", [call("y")]));
+  const saved = [...first, ...own.slice(0, -1), ...turnOf(4, salvage, question("c"))];
+  assert.equal(await saveLate({ saved, own }), "q,Bx,b,Cy,c");
+});
+
 test("a replaced answer does not return after many continuations of its successor", async () => {
   const own = turnOf(1, question("q"), answer("A", [call("x", "input-available")]));
   const regeneration = turnOf(2, REGENERATION, answer("B", [], { parent: "q", removes: ["A"] }));
